@@ -64,8 +64,10 @@ async def unpack(
             _LOG.info("k3s_unpacked", took_s=round(trio.current_time() - began, 1))
             await trio.to_thread.run_sync(_finish, programs, note)
     except (OSError, subprocess.CalledProcessError) as error:
-        _LOG.info("k3s_not_unpacked", why=str(error))
         with suppress(OSError):
+            # A program that is no release knows no `ctr`, and has nothing to unpack.
+            if isinstance(error, OSError) or os.path.lexists(programs.parent):  # noqa: ASYNC240
+                _LOG.info("k3s_not_unpacked", why=str(error))
             if not programs.exists():  # What k3s has not finished it throws away itself.
                 remove_file(note)
 

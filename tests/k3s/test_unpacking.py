@@ -9,6 +9,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from structlog.testing import capture_logs
 
 from meshd.config.schema import Settings, Stage
 from meshd.k3s.fitness import ROOM_BYTES
@@ -132,6 +133,20 @@ async def test_without_a_k3s_nothing_is_noted(
 ) -> None:
     monkeypatch.setenv("MESHD_K3S_BIN", str(tmp_path / "none"))
     await unpack(SETTINGS, replace(paths, binary=None), tmp_path / "state", IDLE)
+    assert list((tmp_path / "state").iterdir()) == []
+
+
+@pytest.mark.parametrize(
+    ("does", "said"),
+    [("exit 2", []), ('mkdir -p "$K3S_DATA_DIR/data"; exit 1', ["k3s_not_unpacked"])],
+)
+async def test_only_a_k3s_that_began_to_unpack_itself_has_failed_to(
+    paths: K3sPaths, tmp_path: Path, does: str, said: list[str]
+) -> None:
+    (tmp_path / "k3s").write_text(f"#!/bin/sh\n{does}\n")
+    with capture_logs() as lines:
+        await unpack(SETTINGS, paths, tmp_path / "state", IDLE)
+    assert [line["event"] for line in lines] == said
     assert list((tmp_path / "state").iterdir()) == []
 
 
