@@ -60,6 +60,10 @@ class TooLate(NoAnswer):
     """The answer, or the connection, did not come in time."""
 
 
+class NotAccepted(TooLate):
+    """Not even the kernel there answered in time, as it does on the slowest machine."""
+
+
 @dataclass(frozen=True, slots=True)
 class Reply:
     """A whole answer."""
@@ -156,8 +160,10 @@ class Client:
             await self.aclose()
         self._http = h11.Connection(h11.CLIENT)
         try:
-            with trio.fail_after(within_s):
+            with trio.move_on_after(within_s) as connecting:
                 plain = await trio.open_tcp_stream(self._host, self._port)
+            if connecting.cancelled_caught:
+                raise NotAccepted(self.base)
             self._stream = trio.SSLStream(
                 plain, self._context, server_hostname=self._host, https_compatible=True
             )

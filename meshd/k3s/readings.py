@@ -174,8 +174,8 @@ class Watch:
                 server = await self._server.read(thorough=thorough)
             elif held.pid is not None:
                 worker = await self._agent.obstacle(self.node_name)
-        is_worker, api_answers = order.seat == "worker", server is not None and server.api_answers
-        if not (is_worker or api_answers):  # kube-vip starts only then, and slow machines are slow.
+        api_answers = held.pid is not None and (server.api_answers if server else worker is None)
+        if not api_answers:  # kube-vip starts only then, and slow machines are slow.
             self._patience, vip.trouble = VipPatience(), ""
         is_late, self._last_vip = pace.is_late, replace(vip)
         self.members = server.listed if server is not None else None
@@ -263,7 +263,9 @@ class Watch:
             self._vip_address = address
         if self._vip is None or address is None:
             return
-        found = await self._vip.trouble(within_s=self.pace.limit_s(PROBE_TIMEOUT_S))
+        # If k3s here hangs, nothing may hold up the look that takes the address away from it.
+        least_s = PROBE_TIMEOUT_S if self._last_vip.here else self._patience.answer_s
+        found = await self._vip.trouble(within_s=self.pace.limit_s(least_s))
         seen.answers = None if found is None else not found
         seen.trouble = self._patience.trouble(found, now)
         seen.here = is_on_card(address)

@@ -9,16 +9,19 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from meshd.firewall import API_PORT, api_url
 from meshd.host.interfaces import read_interfaces
 from meshd.k3s.api import VipLease
-from meshd.k3s.asking import Client, NoAnswer, is_caused_by, trusting
+from meshd.k3s.asking import Client, NoAnswer, NotAccepted, TooLate, is_caused_by, trusting
 from meshd.schema import VipTrouble
 
 PROBE_TIMEOUT_S = 1.0
 """On a machine that answers itself at once; a slow one may take longer here, too."""
+
+PROBE_TIMEOUT_MAX_S = 4.0
+"""For a server that has accepted the connection, and was late before."""
 
 MOVE_S = 15.0
 """So long the address may be silent: it moves then. Real moves took 5 to 14 s."""
@@ -26,8 +29,14 @@ MOVE_S = 15.0
 FIRST_S = 25.0
 """The same before it has answered once: kube-vip is being started, which took up to 26 s."""
 
+LATE_S = 120.0
+"""The same while connections are accepted: no firewall is in the way, and the server is busy."""
+
 LOOKS_S = 10.0
 """Two of the slowest looks at k3s: what changes all the time has changed between them."""
+
+Probed = VipTrouble | Literal["late"]
+"""What came of one question. Late: the connection was accepted, and no answer came in time."""
 
 
 @dataclass(slots=True)
@@ -47,13 +56,20 @@ class Tenure:
 
 @dataclass(slots=True)
 class VipPatience:
-    """Tells an address that moves from one that is in trouble. Pure."""
+    """Tells an address that moves, or whose server is slow, from one that is in trouble. Pure.
 
+    Args:
+        answer_s: how long to wait for the next answer.
+    """
+
+    answer_s: float = PROBE_TIMEOUT_S
     _since: float | None = None
     _allowed_s: float = FIRST_S
 
-    def trouble(self, found: VipTrouble | None, now: float) -> VipTrouble:
+    def trouble(self, found: Probed | None, now: float) -> VipTrouble:
         """Return what was found once it has lasted. Call it at every look."""
+        factor = 2.0 if found == "late" else 0.0 if found else 0.9
+        self.answer_s = min(max(PROBE_TIMEOUT_S, factor * self.answer_s), PROBE_TIMEOUT_MAX_S)
         if not found:
             self._since = None
             if found is not None:
@@ -61,6 +77,8 @@ class VipPatience:
             return ""
         if self._since is None:
             self._since = now
+        if found == "late":
+            return "silent" if now - self._since >= LATE_S else ""
         return found if now - self._since >= self._allowed_s else ""
 
 
@@ -72,7 +90,7 @@ class VipProbe:
         self._authority = authority
         self._client: Client | None = None
 
-    async def trouble(self, *, within_s: float = PROBE_TIMEOUT_S) -> VipTrouble | None:
+    async def trouble(self, *, within_s: float = PROBE_TIMEOUT_S) -> Probed | None:
         """Return how `/ping` at the address fails, "" if a server of this cluster answers it.
 
         None while this node knows no authority to judge that by.
@@ -83,7 +101,7 @@ class VipProbe:
             except OSError:  # The authority is not there yet; ssl.SSLError is an OSError.
                 return None
             self._client = Client(self._base, context)
-        found: VipTrouble = "silent"
+        found: Probed = "silent"
         for _ in range(2):  # A kept connection breaks when the address moves: that is no answer.
             try:
                 answer = await self._client.request("GET", "/ping", within_s=within_s)
@@ -100,7 +118,9 @@ class VipProbe:
         self._client = None
 
 
-def _trouble_in(error: NoAnswer) -> VipTrouble:
+def _trouble_in(error: NoAnswer) -> Probed:
+    if isinstance(error, TooLate):
+        return "silent" if isinstance(error, NotAccepted) else "late"
     if is_caused_by(error, ssl.SSLCertVerificationError):
         return "foreign"
     return "refused" if is_caused_by(error, ConnectionRefusedError) else "silent"

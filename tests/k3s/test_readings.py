@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
 import yaml
 from structlog.testing import capture_logs
 
@@ -30,7 +31,7 @@ from meshd.k3s.readings import Watch
 from meshd.k3s.records import Held
 from meshd.k3s.vip import VipProbe
 from meshd.k3s.vip_guard import Guardian
-from tests.k3s.bench import initialiser
+from tests.k3s.bench import initialiser, worker
 from tests.k3s.fake_api import FakeApi, serving, write_credentials
 from tests.patience import PATIENCE_S
 
@@ -333,6 +334,40 @@ async def test_the_virtual_address_is_in_no_trouble_before_there_is_an_api_to_se
         found.append(seen.vip.trouble)
     await watch.close()
     assert found == ["", "", "", "silent"]
+
+
+async def test_a_worker_judges_the_virtual_address_only_once_the_cluster_answers_it(
+    paths: K3sPaths, api: FakeApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """When a whole site starts, the servers and kube-vip may come minutes after a worker."""
+
+    async def silent(_: VipProbe, **__: float) -> str:
+        return "silent"
+
+    monkeypatch.setattr(readings, "AgentApi", partial(AgentApi, port=api.port))
+    monkeypatch.setattr(VipProbe, "trouble", silent)
+    watch = Watch(paths, "w1", vip_lease_s=5)
+    api.nodes["w1"], found = True, []
+    for stage, now in (("starting", 0.0), ("starting", 90.0), ("ready", 91.0), ("ready", 117.0)):
+        api.stage = stage
+        seen = await watch.look(worker(), Held(pid=1), now, thorough=False)
+        found.append(seen.vip.trouble)
+    await watch.close()
+    assert found == ["", "", "", "silent"]
+
+
+@pytest.mark.usefixtures("autojump_clock")
+async def test_a_server_that_accepts_a_connection_is_late_and_not_behind_a_firewall(
+    paths: K3sPaths, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def dropped(*_: object) -> None:
+        await trio.sleep_forever()
+
+    with socket.create_server(("127.0.0.1", 0)) as busy:  # The kernel accepts, and nobody reads.
+        probe = VipProbe("127.0.0.1", paths.tls / "server-ca.crt", port=busy.getsockname()[1])
+        assert await probe.trouble() == "late"
+        monkeypatch.setattr(trio, "open_tcp_stream", dropped)
+        assert await probe.trouble() == "silent"
 
 
 async def test_kube_vip_is_handed_to_an_api_that_answers_and_nothing_is_overwritten(

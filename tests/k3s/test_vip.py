@@ -188,6 +188,16 @@ def test_an_address_that_moves_is_no_trouble_and_one_that_stays_away_is() -> Non
     assert patience.trouble(None, 99.0) == "", "a node that cannot ask knows of no trouble"
 
 
+def test_a_slow_holder_gets_more_time_to_answer_and_is_no_trouble_for_two_minutes() -> None:
+    patience = VipPatience()
+    assert [patience.trouble("late", now) for now in (0.0, 30.0, 119.0)] == ["", "", ""]
+    assert patience.answer_s == 4.0
+    assert patience.trouble("late", 120.0) == "silent"
+    for now in range(121, 150):
+        assert patience.trouble("", now) == ""
+    assert patience.answer_s == 1.0
+
+
 def test_a_lease_that_nobody_renews_has_no_holder() -> None:
     """Its times are of the holder's clock, so what counts is that they change."""
     tenure = Tenure(lease_duration_s=5.0)
