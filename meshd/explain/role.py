@@ -49,7 +49,7 @@ def explain_role(node: Node, given: Given, whose: NodeId) -> Explanation:
         answer=_answer(node, known, role),
         causes=tuple(causes),
         waiting_for=node.waiting_for if plan is None else None,
-        would_change_if=_changes(node, known, plan),
+        would_change_if=_changes(node, known, plan, ranking),
     )
 
 
@@ -201,7 +201,9 @@ def _plan(node: Node, known: Known, plan: ClusterPlan | None) -> tuple[Cause, ..
     return (Cause(subject="plan", text=text, fulfilled=True, entries=entries, record=record),)
 
 
-def _changes(node: Node, known: Known, plan: ClusterPlan | None) -> tuple[str, ...]:
+def _changes(
+    node: Node, known: Known, plan: ClusterPlan | None, ranking: Ranking
+) -> tuple[str, ...]:
     name = known.name
     if plan is None:
         return (
@@ -222,6 +224,8 @@ def _changes(node: Node, known: Known, plan: ClusterPlan | None) -> tuple[str, .
         return tuple(filter(None, (away, asked)))
     if known.wish not in SERVER_WISHES:
         return (wished,)
+    if known.node in ranking.refused:
+        return (f"the reason why {name} gets no seat goes away, and a seat becomes free", wished)
     more = "`meshd roles set` asks for more servers, and it is the best worker then"
     lost = (
         "" if stays else f"a server is away for {length(after_s)}, and it is the best worker then"

@@ -21,7 +21,7 @@ from meshd.node.directory import Directory, Known
 from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing, is_refused, is_resetting
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
-from roles import ClusterPlan, Finding, Seat, Wait
+from roles import ClusterPlan, Finding, Ranking, Seat, Wait
 from roles.ranking import losses_borne, rank_spares
 from roles.repair import next_step
 from roles.repair_view import (
@@ -320,14 +320,19 @@ def ready_spares(directory: Directory, plan: ClusterPlan) -> list[Seat]:
     present = directory.present()
     records = [directory[seat.node].k3s for seat in plan.seats if seat.node in present]
     minors = {minor_of(one.version) for one in records if one is not None} - {None}
-    here = [one for known in directory if known.node in present if (one := known.candidate)]
     return [
         Seat(node=one.node, node_name=one.node_name, node_ip=one.node_ip)
-        for one in rank_spares(plan, here).eligible
+        for one in _ranked_spares(directory, plan).eligible
         if (record := directory[one.node].k3s) is not None and record.state == "ready"
         if not directory[one.node].is_outside
         if (minor := minor_of(record.version)) is None or minors <= {minor}
     ]
+
+
+def _ranked_spares(directory: Directory, plan: ClusterPlan) -> Ranking:
+    present = directory.present()
+    here = [one for known in directory if known.node in present if (one := known.candidate)]
+    return rank_spares(plan, here)
 
 
 def _restarts(directory: Directory, plan: ClusterPlan) -> dict[NodeId, K3sRecord]:
@@ -391,6 +396,9 @@ def _obstacle(directory: Directory, standing: Standing, charter: Charter) -> str
         if one.facts is not None and one.facts.protocol_max < CHANGES_PROTOCOL:
             return f"a newer meshd on {one.name}: it cannot read changes of seats"
     return None
+
+
+UNFIT_SHOWN = 3
 
 
 class SeatsWanted(msgspec.Struct, frozen=True, kw_only=True):
@@ -468,10 +476,15 @@ def _refuse_without_successor(directory: Directory, plan: ClusterPlan, gone: Nod
     if plan.seat_of(gone) is None or any(one.node != gone for one in ready_spares(directory, plan)):
         return
     name, left = directory.name(gone), len(plan.seats) - 1
+    unfit = sorted(
+        f"{directory.name(node)}: {why}"
+        for node, why in _ranked_spares(directory, plan).refused.items()
+    )
     raise MeshdError(
         "MESH-4043",
         f"no other machine can take the place of {name}, and {left} servers survive one failure "
         "less",
+        cause="; ".join(unfit[:UNFIT_SHOWN]) or None,
         fix="add a machine first; or ask for fewer servers: `meshd roles set --control-plane "
         f"{max(1, len(plan.seats) - 2)}`",
     )

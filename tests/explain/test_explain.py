@@ -27,14 +27,16 @@ from meshd.explain import (
     Topic,
     explain,
 )
+from meshd.forecast import Supposed, forecast
 from meshd.node import Node
 from meshd.schema import ClosedPort, PortsRecord
+from meshd.status import build_status
 from roles import Bounds
 from simulations.model.faults import wipe
 from simulations.model.runs import MESHD
 from simulations.model.scenario import calm
 from simulations.model.world import World
-from tests.node.test_status import node_in, world_after
+from tests.node.test_status import node_in, seats, world_after
 
 GOLDEN = Path(__file__).parent / "golden"
 FILE = "/oem/90_custom.yaml"
@@ -127,6 +129,24 @@ def test_a_machine_that_may_hold_no_seat_is_told_why() -> None:
     assert cause(genesis, "part").text == (
         "n6 is not counted as a voter; its signature is in no record"
     )
+
+
+def test_a_worker_that_cannot_hold_the_virtual_address_is_promised_no_seat() -> None:
+    world = world_after(120.0, machines=4)
+    (far,), node = seats(world)[1], node_in(world, seats(world)[0][0])
+    known, now = node.directory[node_in(world, far).me], world.machines[0].moment(120.0)
+    assert build_status(node, now, uptime_s=120.0).cluster.spares == (known.name,)
+    why = "none of its subnets (192.168.1.0/24) holds the virtual address 10.0.0.250"
+    known.facts = msgspec.structs.replace(known.facts, blocked=why)
+    status = build_status(node, now, uptime_s=120.0)
+    assert status.cluster.spares == ()
+    assert forecast(node, status, Supposed(control_plane=5)).answer.startswith("2 more machines")
+    lost = forecast(node, status, Supposed(lose=frozenset({node.me})))
+    assert any(one.text.startswith("no other machine can take") for one in lost.changes)
+    assert [one.unfit for one in lost.nodes if one.id == known.node] == [why]
+    found = explain(node, GIVEN, "role", known.name)
+    assert cause(found, "no seat").text == f"{known.name}: {why}"
+    assert not [change for change in found.would_change_if if "best worker" in change]
 
 
 def test_a_machine_that_came_back_with_an_empty_disk_does_not_stand_in_its_own_way() -> None:

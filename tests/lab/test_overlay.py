@@ -94,6 +94,24 @@ def test_a_worker_behind_a_box_is_ready_over_the_overlay(bench: Bench, tmp_path:
 
 
 @pytest.mark.lab_long
+def test_a_worker_at_another_site_gets_no_seat_beside_the_virtual_address(
+    bench: Bench, tmp_path: Path
+) -> None:
+    built = up(bench, tmp_path, nodes=3, nat=1, control_plane=3)
+    bench.wait_until("k3s on all", lambda: is_ready(built), limit_s=4 * PATIENCE_S)
+
+    def is_refused() -> bool:
+        run = bench.demo("exec", "n2", "--", "meshd", "node", "remove", "n1")
+        assert run.code != 0, "r1 was to take the seat"
+        return "r1: none of its subnets" in run.err and "MESH-4043" in run.err
+
+    bench.wait_until("the refusal, with its cause", is_refused)
+    (seen,) = [one.status for one in glance.look(built) if one.name == "n2"]
+    assert seen is not None
+    assert seen["cluster"]["spares"] == []
+
+
+@pytest.mark.lab_long
 def test_a_cable_that_comes_and_goes_for_ten_minutes_changes_no_role_seat_or_address(
     bench: Bench, tmp_path: Path
 ) -> None:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+import msgspec
 import pytest
 
 from meshd.errors import MeshdError
@@ -78,6 +79,16 @@ def test_without_a_successor_a_server_stays() -> None:
     assert said.startswith("MESH-4043 no other machine can take the place of n1")
     fewer = wished(network(1, 2, size=3), FORMED, Charter(target=1), SeatsWanted(remove=N1))
     assert fewer.barred == (N1,)
+
+
+def test_a_refused_removal_says_why_the_workers_cannot_take_the_seat() -> None:
+    found = network(1, 2, 3, size=4)
+    far = found[people.IDS[3]]
+    far.facts = msgspec.structs.replace(far.facts, blocked="it cannot hold the virtual address")
+    with pytest.raises(MeshdError) as caught:
+        wished(found, FORMED, CHARTER, SeatsWanted(remove=N1))
+    assert caught.value.code == "MESH-4043"
+    assert caught.value.cause == "n3: it cannot hold the virtual address"
 
 
 def test_a_worker_is_no_server_from_the_start() -> None:

@@ -27,7 +27,7 @@ from meshd.daemon.checks.machine import (
 from meshd.errors import remedy
 from meshd.host.ports import port_holder, taken_ports
 from roles import Finding
-from tests.k3s.bench import N1, SETTINGS, plan
+from tests.k3s.bench import N1, N2, N3, SETTINGS, plan
 
 if TYPE_CHECKING:
     from meshd.k3s.controller import K3sCluster
@@ -172,3 +172,19 @@ async def test_an_address_that_a_formed_cluster_is_to_get_must_be_free(
         await trio.sleep(60.0)
         assert checks.blocked(formed) is None
         nursery.cancel_scope.cancel()
+
+
+def test_a_worker_that_cannot_hold_the_virtual_address_says_so_after_k3s_has_begun(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    problem = "none of its subnets (192.168.1.0/24) holds the virtual address 10.0.0.50"
+    monkeypatch.setattr(machine, "read_address_problem", lambda **_: problem)
+    running = Idle()
+    running.has_begun = True
+    settings = replace(SETTINGS, kubevip=KubeVip(address="10.0.0.50"))
+    checks = MachineChecks(
+        settings=settings, cluster=cast("K3sCluster", running), node=N1, is_new=False
+    )
+    assert checks.blocked(plan(seats=(N2, N3))) == problem
+    assert checks.blocked(None) == problem, "also before a restarted daemon has read the plan"
+    assert checks.blocked(plan()) is None, "that would keep the servers from changing the address"

@@ -89,7 +89,9 @@ class MachineChecks:
         """Return why this machine cannot be a server, as a clause; None if it can, or is."""
         taken = vip_problem(self.settings.vip) if self._meets_somebody(plan) else None
         if self.cluster.has_begun:
-            return taken
+            # A worker may be offered a seat at any time, and the virtual address would follow it.
+            has_seat = plan is not None and plan.seat_of(self.node) is not None
+            return taken if has_seat else self._address_problem() or taken
         if not self.cluster.is_installed:
             return "k3s is not installed on it"
         if self.cluster.lacks is not None:
