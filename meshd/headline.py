@@ -12,7 +12,7 @@ import msgspec
 
 from meshd.node.health import LOCKED_OUT
 from meshd.status import Headline, PeerStatus, Status
-from meshd.times import soon
+from meshd.times import countdown
 from roles.ranking import losses_borne
 
 SETTLES_S = 10.0
@@ -54,7 +54,7 @@ def spoken(headline: Headline, at_ms: int) -> Headline:
     """Return the same for who reads it at that moment only, with the time that is left."""
     if headline.then is None or headline.until_ms is None:
         return headline
-    when = soon((headline.until_ms - at_ms) / 1000)
+    when = countdown((headline.until_ms - at_ms) / 1000)
     detail = f"{headline.detail} {_sentence(f'{headline.then} {when}')}"
     return msgspec.structs.replace(headline, detail=detail)
 

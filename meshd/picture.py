@@ -17,7 +17,8 @@ from ledger import Entry, Moment, NodeId
 from meshd.firewall import common_network
 from meshd.headline import headline_of
 from meshd.node import Directory, Known, Node, current_links
-from meshd.schema import LinkRecord
+from meshd.past import TIME_MAX_MS
+from meshd.schema import Facts, LinkRecord
 from meshd.status import API_VERSION, PeerStatus, Status, build_status
 from roles import Finding, read_record
 
@@ -47,13 +48,14 @@ def build_picture(node: Node, now: Moment) -> Json:
     here = {one.id for one in status.nodes if one.state in ("alive", "suspect")}
     sites = _sites(node.directory, here)
     holder = next((one.id for one in status.nodes if one.name == status.vip.holder), None)
-    vip = status.vip
+    vip, headline = status.vip, headline_of(status)
     picture = {
         "api_version": API_VERSION,
         "kind": "Picture",
         "at_ms": status.at_ms,
         "by": short(node.me),
-        "headline": msgspec.to_builtins(headline_of(status)),
+        "headline": msgspec.to_builtins(headline),
+        "next": {"text": headline.then, "at_ms": headline.until_ms} if headline.then else None,
         "network": msgspec.to_builtins(status.network),
         "genesis": _genesis(status),
         "endpoint": status.cluster.endpoint,
@@ -106,7 +108,7 @@ def _genesis(status: Status) -> Json:
 
 
 def _machine(node: Node, one: PeerStatus, short: Short, *, site: NodeId, is_first: bool) -> Json:
-    facts = node.directory[one.id].facts
+    facts, record = node.directory[one.id].facts, node.directory[one.id].k3s
     waits = None
     if one.waiting_for is not None:
         waits = {"for": one.waiting_for, "on": [short(other) for other in one.waiting_on]}
@@ -125,9 +127,20 @@ def _machine(node: Node, one: PeerStatus, short: Short, *, site: NodeId, is_firs
         "ip": one.node_ip,
         "removed": one.removed or None,
         "replaced_by": short(one.replaced_by) if one.replaced_by is not None else None,
-        "memory_mib": facts.memory_mib if facts is not None else None,
-        "cpus": facts.cpus if facts is not None else None,
-        "software": (facts.software or None) if facts is not None else None,
+        "node_name": one.node_name,
+        "k3s_version": (record.version or None) if record is not None else None,
+        **(_equipment(facts) if facts is not None else {}),
+    }
+
+
+def _equipment(facts: Facts) -> Json:
+    return {
+        "memory_mib": facts.memory_mib,
+        "cpus": facts.cpus,
+        "software": facts.software or None,
+        "booted_ms": facts.booted_s * 1000 if 0 < facts.booted_s < TIME_MAX_MS // 1000 else None,
+        "disk_gib": facts.disk_gib or None,
+        "disk_used_percent": facts.disk_used_percent if facts.disk_gib else None,
     }
 
 

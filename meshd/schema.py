@@ -127,6 +127,9 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     beside: _Met = ()  # Those of them that it was connected with.
     ticket: bytes = b""  # That it came with a token that had replaced another (`roles.roll`).
     machine_id: Text = ""  # A keyed digest of /etc/machine-id, by which DHCP may know it.
+    booted_s: int = 0  # When the machine was switched on, by its wall clock; 0: not known.
+    disk_gib: int = 0  # Of the disk that has k3s' files; 0: not known.
+    disk_used_percent: int = 0  # Of that disk, coarsely.
 
     @property
     def bounds(self) -> Bounds:

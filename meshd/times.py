@@ -53,6 +53,14 @@ def soon(seconds: float) -> str:
     return "any moment" if seconds < 1 else f"in {length(seconds)}"
 
 
+def countdown(seconds: float) -> str:
+    """Return the same for a reader who watches it come: `in 7 min 40 s`."""
+    whole = int(seconds)
+    parts = ((whole // 3600, "h"), (whole % 3600 // 60, "min"), (whole % 60 * (whole < 3600), "s"))
+    left = " ".join(f"{number} {unit}" for number, unit in parts if number)
+    return f"in {left}" if whole > 0 else "any moment"
+
+
 def day(number: int) -> str:
     """Return a day that is counted from 1970 on as text, such as Friday 2026-12-25 (UTC)."""
     return (date(1970, 1, 1) + timedelta(days=number)).strftime("%A %Y-%m-%d (UTC)")

@@ -113,6 +113,8 @@ def _lasting(content: Json) -> Json:
     still = {name: value for name, value in content.items() if name != "at_ms"}
     still["node"] = {**content["node"], "uptime_s": None}
     still["nodes"] = [{**node, "rtt_ms": None} for node in content["nodes"]]
+    if (content.get("headline") or {}).get("until_ms"):
+        still["headline"] = {**content["headline"], "detail": None}  # It counts down.
     if "ledger_entries" in content:
         still["ledger_entries"] = [{**one, "age_s": None} for one in content["ledger_entries"]]
     return still

@@ -7,7 +7,7 @@ is told of them.
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cache
 
 import msgspec
@@ -22,8 +22,10 @@ from meshd.daemon.checks.vip_interface import interface_for_vip
 from meshd.daemon.drive import Driver, Log
 from meshd.daemon.node_address import OwnAddress, others_of
 from meshd.daemon.overlay import Overlay
+from meshd.daemon.vitals import Vitals
 from meshd.errors import MeshdError
 from meshd.events import FactsObserved
+from meshd.host.clock import read_moment
 from meshd.host.machine import cpu_count, memory_mib, read_hostname
 from meshd.identity import Identity, hardware_keys, machine_id_digest, names_shown
 from meshd.k3s.credentials import Candidacy
@@ -58,6 +60,7 @@ class Source:
     may_vote: bool
     node_name: Callable[[], str]  # Of this machine's Kubernetes Node.
     overlay: Overlay
+    vitals: Vitals = field(default_factory=Vitals)
 
     def read(self, addresses: Sequence[str], blocked: str | None) -> Facts:
         """Return what this machine says about itself now."""
@@ -69,6 +72,7 @@ class Source:
         own_ip = None if found is None else found.ip
         node_name = self.node_name()
         name, hostname = names_shown(read_hostname(), node_name)
+        self.vitals.look(read_moment())
         return Facts(
             name=name,
             hostname=hostname,
@@ -101,6 +105,9 @@ class Source:
             fuse=True,  # Of meshd.holder, beside every k3s that it starts.
             blocked=blocked,
             relays=passes_on(settings, {name, hostname, node_name}),
+            booted_s=self.vitals.booted_s,
+            disk_gib=self.vitals.disk_gib,
+            disk_used_percent=self.vitals.disk_used_percent,
         )
 
 

@@ -85,6 +85,14 @@ def test_json_is_one_line_for_each_change(watch: Watch) -> None:
     assert [json.loads(line) for line in lines] == [WAITING, FORMED]
 
 
+def test_a_countdown_is_no_change(watch: Watch) -> None:
+    answers = [
+        {**FORMED, "headline": {"title": "n1 is off.", "detail": f"in {left} s", "until_ms": 9000}}
+        for left in (9, 8, 7)
+    ]
+    assert len(watch(answers, "-o", "json").out.splitlines()) == 1
+
+
 def test_yaml_is_one_document_for_each_change(watch: Watch) -> None:
     documents = list(yaml.safe_load_all(watch([WAITING, WAITING, FORMED], "-o", "yaml").out))
     assert documents == [WAITING, FORMED]

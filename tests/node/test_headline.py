@@ -6,9 +6,9 @@ import msgspec
 import pytest
 
 from meshd.explain import Given, explain
-from meshd.headline import headline_of
+from meshd.headline import headline_of, spoken
 from meshd.schema import LinkState
-from meshd.status import PeerStatus, Status
+from meshd.status import Headline, PeerStatus, Status
 from roles import Finding
 from simulations.model.world import World
 from tests.node.test_status import node_in, seats, status_in, world_after
@@ -211,3 +211,20 @@ def test_a_stopped_meshd_hides_no_error_and_not_what_can_be_lost() -> None:
     item = Finding(code="MESH-1", severity="error", text="the disk is full", fix="free it")
     status = msgspec.structs.replace(status, health=(item,))
     assert told(status) == ("bad", "The disk is full.", detail)
+
+
+@pytest.mark.parametrize(
+    ("left_ms", "said"),
+    [
+        (460_400, "in 7 min 40 s"),
+        (120_000, "in 2 min"),
+        (9_000, "in 9 s"),
+        (7_530_000, "in 2 h 5 min"),
+        (900, "any moment"),
+        (-70_000, "any moment"),
+    ],
+)
+def test_what_comes_next_is_counted_down(left_ms: int, said: str) -> None:
+    then = {"then": "n4 takes its place", "until_ms": 100_000 + left_ms}
+    headline = Headline(tone="wait", title="n1 is off.", detail="It works.", **then)
+    assert spoken(headline, 100_000).detail == f"It works. n4 takes its place {said}."

@@ -86,6 +86,13 @@ def test_the_picture_at_each_moment(name: str) -> None:
     assert file.read_text(encoding="utf-8") == text, "MESHD_REWRITE=1 writes it anew"
 
 
+def test_what_comes_next_is_told_with_its_moment() -> None:
+    cut = moments()["cut"]
+    assert cut["next"] == {"text": cut["headline"]["then"], "at_ms": cut["headline"]["until_ms"]}
+    assert cut["next"]["at_ms"] > cut["at_ms"]
+    assert "next" not in moments()["formed"]
+
+
 def test_links_are_those_of_machines_that_are_heard() -> None:
     formed, cut = moments()["formed"], moments()["cut"]
     assert len(formed["links"]) == 10
