@@ -9,17 +9,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
-from dataclasses import replace
 from typing import Literal
 
 from ledger import Entry, Instant, NodeId
-from meshd.events import Event, K3sObserved, Wakeup
 from meshd.node.directory import Directory, Known
 from meshd.node.former_selves import node_name_of, removal_of, successor_of
-from meshd.node.orders import Standing
 from meshd.node.repair import was_taken_out
-from meshd.node.resets import reset_health
-from meshd.node.waiting import closed_items, service_health
+from meshd.node.waiting import closed_items
 from meshd.schema import Facts
 from roles import SERVER_WISHES, ClusterPlan, Finding, GenesisState
 
@@ -72,31 +68,17 @@ def _doubled(address: str, having: list[Known]) -> Finding:
     )
 
 
-def health_items(
+def peer_faults(
     directory: Directory,
-    *,
-    state: GenesisState,
     rejected: Mapping[NodeId, int],
-    contradictions: Mapping[NodeId, str],
-    vip: str | None,
-    servers: Collection[NodeId],
+    contradictions: Mapping[NodeId, tuple[Entry, Entry]],
 ) -> Iterator[Finding]:
-    """Yield what is wrong as far as the core can tell.
-
-    Args:
-        directory: who is known.
-        state: of genesis.
-        rejected: how many frames or entries of each peer broke the protocol.
-        contradictions: authors that signed two values with one `seq`, and of which key.
-        vip: this node's own setting.
-        servers: who has a seat, once the cluster is formed.
-    """
-    yield from state.problems
-    for author, key in sorted(contradictions.items()):
+    """Say which nodes signed two values with one `seq`, and how often peers broke the protocol."""
+    for author, (entry, _) in sorted(contradictions.items()):
         yield Finding(
             code="MESH-3303",
-            text=f"{directory.name(author)} signed two different values of {key}: its key is "
-            "in use on two machines, or it was restored from an old disk",
+            text=f"{directory.name(author)} signed two different values of {entry.key}: its "
+            "key is in use on two machines, or it was restored from an old disk",
             nodes=(author,),
         )
     for peer, count in sorted(rejected.items()):
@@ -107,6 +89,12 @@ def health_items(
             "and were rejected",
             nodes=(peer,),
         )
+
+
+def health_items(
+    directory: Directory, *, state: GenesisState, vip: str | None, servers: Collection[NodeId]
+) -> Iterator[Finding]:
+    """Say what is wrong with other machines. `servers` is empty until the cluster has formed."""
     yield from _other_addresses(directory, vip, servers)
     yield from _lost_servers(directory, servers)
     yield from _broken_servers(directory, servers)
@@ -257,19 +245,18 @@ def _replaced(
     )
 
 
-def changed_settings(plan: ClusterPlan | None, me: NodeId, facts: Facts) -> Iterator[Finding]:
-    """Say which settings of a server are not those that the cluster was formed with.
+def changed_settings(
+    me: NodeId, facts: Facts, plan: ClusterPlan, first: ClusterPlan
+) -> Iterator[Finding]:
+    """Say which settings of this server differ from the cluster's.
 
-    Args:
-        plan: the decided one, once the cluster is formed.
-        me: this node.
-        facts: its own.
+    `first` is the plan as it was decided, `plan` the same with all changes since.
     """
-    if plan is None or plan.seat_of(me) is None:
+    if first.seat_of(me) is None:
         return
     changes = []
-    if facts.control_plane != len(plan.seats):
-        changes.append(f"a control plane of {facts.control_plane}, formed with {len(plan.seats)}")
+    if facts.control_plane != len(first.seats):
+        changes.append(f"a control plane of {facts.control_plane}, formed with {len(first.seats)}")
     if facts.vip != plan.vip:
         changes.append(f"kubevip.eip {facts.vip or 'none'}, formed with {plan.vip or 'none'}")
     elif facts.settings_hash != plan.settings_hash:
@@ -356,18 +343,8 @@ class Lateness:
         self._began = self._last = Instant(float("-inf"))  # The first and the last of the late.
         self._now = now
 
-    def is_all(self, event: Event, due: Instant, now: Instant) -> bool:
-        """Take note of a turn; return whether it was only for that.
-
-        Args:
-            event: why the node has its turn.
-            due: when it wanted one for other reasons.
-            now: the time.
-        """
-        self._take(due, now)
-        return isinstance(event, Wakeup) and now < due
-
-    def _take(self, due: Instant, now: Instant) -> None:
+    def note_turn(self, due: Instant, now: Instant) -> None:
+        """Note that the node has its turn; `due` is when its other work wanted one."""
         late_s, self._now = now - min(due, self.deadline), now
         if now >= self.deadline:
             self.deadline = Instant(now + LOOK_EVERY_S)
@@ -397,46 +374,3 @@ class Lateness:
             "yet whether others are silent or it is too slow to hear them",
         )
         return (*known, item)
-
-
-def findings(
-    directory: Directory,
-    facts: Facts,
-    *,
-    state: GenesisState,
-    standing: Standing,
-    rejected: Mapping[NodeId, int],
-    contradictions: Mapping[NodeId, tuple[Entry, Entry]],
-    vip: str | None,
-    observed: K3sObserved | None,
-) -> tuple[Finding, ...]:
-    """Return what is wrong.
-
-    Args:
-        directory: who is known.
-        facts: this node's own.
-        state: of genesis.
-        standing: what was decided, and changed since.
-        rejected: how many frames or entries of each peer broke the protocol.
-        contradictions: by author, the two values that it signed with one `seq`.
-        vip: this node's own setting.
-        observed: what k3s here said last.
-    """
-    plan, formed_with = standing.plan, state.plan if standing.formed else None
-    if plan is not None and formed_with is not None:  # Whatever was changed since.
-        formed_with = replace(formed_with, vip=plan.vip, settings_hash=plan.settings_hash)
-    return (
-        *health_items(
-            directory,
-            state=state,
-            rejected=rejected,
-            contradictions={author: proof[0].key for author, proof in contradictions.items()},
-            vip=vip,
-            servers=[seat.node for seat in plan.seats] if plan and standing.formed else (),
-        ),
-        *changed_settings(formed_with, directory.me, facts),
-        *settings_apart(directory, plan if standing.formed else None),
-        *doubled_addresses(directory, [seat.node for seat in plan.seats] if plan else ()),
-        *reset_health(directory, standing),
-        *service_health(directory, standing, vip, observed),
-    )

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from random import Random
 
 import msgspec
 
 import ledger
 import roles
-from ledger import Entry, Instant, Moment, NodeId, Replica, Signer
+from ledger import Entry, Instant, Moment, NodeId, Policy, Replica, Signer
 from meshd.events import (
     Apply,
     Channel,
@@ -37,20 +37,26 @@ from meshd.events import (
     Wakeup,
     durable_first,
 )
-from meshd.node.authority import authority_of
 from meshd.node.clocks import RECHECK_S
 from meshd.node.enrolment import roll_health, unsecured
-from meshd.node.health import Lateness, findings
+from meshd.node.health import (
+    Lateness,
+    changed_settings,
+    doubled_addresses,
+    health_items,
+    peer_faults,
+    settings_apart,
+)
 from meshd.node.history import AddressLog, genesis_notes, k3s_notes
 from meshd.node.ingest import EntriesRead
 from meshd.node.newcomer import AT_ONCE, FirstContact, Newcomer, greeted
 from meshd.node.orders import NOTHING, SERVER_SECRETS, SeatKind, Standing, order_for, seat_in
 from meshd.node.publish import OwnRegisters, k3s_record, reading_of
 from meshd.node.repair import Care
-from meshd.node.resets import reset_entry, stand
+from meshd.node.resets import reset_entry, reset_health, stand
 from meshd.node.seals import Seals, places_of, rest_s
-from meshd.node.waiting import NodePhase, phase_of, waiting_for
-from meshd.node.ways import NO_WISHES, RelayWishes, WayFinder, link_effects
+from meshd.node.waiting import NodePhase, phase_of, service_health, waiting_for
+from meshd.node.ways import NO_WISHES, RelayWishes, WayFinder
 from meshd.schema import Facts, pack
 from roles import (
     SERVER_WISHES,
@@ -61,9 +67,11 @@ from roles import (
     Genesis,
     GenesisState,
     Wait,
+    verify_record,
 )
 from roles.repair_view import Sight
 from roles.roll import FOLLOWED, ROLL, Roll
+from roles.seats import BadRecord, judge, read_seats
 
 
 class Node:
@@ -128,9 +136,7 @@ class Node:
         self.replica = Replica(
             signer,
             network=network_id,
-            authority=authority_of(
-                network_id, bounds, lambda: self.genesis.plans, lambda: self._view.records
-            ),
+            authority=Policy(is_proven=self._is_proven, held_seat=self._held_seat),
             rng=rng,
             now=now,
             entries=entries,
@@ -210,21 +216,28 @@ class Node:
     @property
     def health(self) -> tuple[Finding, ...]:
         """What is wrong: the shell's findings and the core's own, errors first."""
-        found = findings(
-            self.directory,
-            self.facts,
-            state=self.genesis.state,
-            standing=self.standing,
-            rejected=self._view.lately(self.rejected),
-            contradictions=self._view.contradicted(self.replica.equivocations),
-            vip=self.vip,
-            observed=self.observed,
-        )
         shell = greeted(self.shell_health, self.directory)
-        found = (*shell, *found, *self._view.clocks.health, *self._ways.health)
-        found = (*found, *self._seals.health(self.directory))
-        found = (*found, *roll_health(self.directory, self._view.rolls.rivals, self.unsecured))
-        return self._contact.tell(self._lateness.tell(found))
+        return self._contact.tell(self._lateness.tell([*shell, *self._findings()]))
+
+    def _findings(self) -> Iterator[Finding]:
+        directory, view, standing = self.directory, self._view, self.standing
+        state, plan = self.genesis.state, standing.plan
+        seated = [seat.node for seat in plan.seats] if plan is not None else []
+        yield from state.problems
+        contradictions = view.contradicted(self.replica.equivocations)
+        yield from peer_faults(directory, view.lately(self.rejected), contradictions)
+        servers = seated if standing.formed else ()
+        yield from health_items(directory, state=state, vip=self.vip, servers=servers)
+        if standing.formed and plan is not None and state.plan is not None:
+            yield from changed_settings(self.me, self.facts, plan, state.plan)
+            yield from settings_apart(directory, plan)
+        yield from doubled_addresses(directory, seated)
+        yield from reset_health(directory, standing)
+        yield from service_health(directory, standing, self.vip, self.observed)
+        yield from view.clocks.health
+        yield from self._ways.health
+        yield from self._seals.health(directory)
+        yield from roll_health(directory, view.rolls.rivals, self.unsecured)
 
     def handle(self, event: Event, now: Moment) -> list[Effect]:
         """Take one event and return what is to be done, in this order.
@@ -235,8 +248,10 @@ class Node:
         assert not self._out
         if not self._started:
             self._begin(now)
-        elif self._lateness.is_all(event, self._deadline, now.at):
-            return []
+        else:
+            self._lateness.note_turn(self._deadline, now.at)
+            if isinstance(event, Wakeup) and now.at < self._deadline:
+                return []  # It was woken only to see how late that comes.
         self._react(event, now)
         self._settle(now)
         while self._deadline <= now.at:
@@ -256,14 +271,12 @@ class Node:
         if self.directory[self.me].leaves:  # It is back.
             self._write(f"node/{self.me}/leaves", msgspec.msgpack.encode(False), now)
 
-    def _react(self, event: Event, now: Moment) -> None:  # noqa: C901, PLR0912 - One case an event.
+    def _react(self, event: Event, now: Moment) -> None:  # noqa: C901 - One case an event.
         match event:
             case Received():
                 self._received(event, now)
             case Connected() | Disconnected() | LinkObserved() | ClockObserved():
-                self._unsettled = True
-                self._out += self._view.link_changed(event)
-                self._from_ledger(link_effects(self.replica, event, now), now)
+                self._link_changed(event, now)
             case TimeObserved():
                 self._view.dates.observe(event)
                 self._unsettled = True
@@ -288,12 +301,23 @@ class Node:
             case MembershipReset():
                 self._write(*reset_entry(self._signer, self.network_id, event.reset), now)
             case Enrolled(records):
-                for key, value in records:
-                    self._write(key, value, now)
+                self._write_all(records, now)
             case Sight():
-                self._out += self.care.take(event, self._view, self.standing, now, self._write)
+                to_write, deeds = self.care.take(event, self._view, self.standing, now)
+                self._write_all(to_write, now)
+                self._out += deeds
             case Wakeup():
                 pass
+
+    def _link_changed(
+        self, event: Connected | Disconnected | LinkObserved | ClockObserved, now: Moment
+    ) -> None:
+        self._unsettled = True
+        self._out += self._view.link_changed(event)
+        if isinstance(event, Connected):
+            self._from_ledger(self.replica.connected(event.peer, now), now)
+        elif isinstance(event, Disconnected):
+            self.replica.disconnected(event.peer)
 
     def _received(self, event: Received, now: Moment) -> None:
         match event.channel:
@@ -365,8 +389,7 @@ class Node:
             self._reorder(now)
             self._ask_for_seals(now)
             self._publish(now)
-        for key, value in self._registers.due_links(self.directory, now.at):
-            self._write(key, value, now)
+        self._write_all(self._registers.due_links(self.directory, now.at), now)
 
     def _meet(self, now: Moment) -> None:
         """Tell genesis who is known and who is here, if that is not what it was told last."""
@@ -380,12 +403,9 @@ class Node:
     def _follow_genesis(self, now: Moment) -> None:
         """Take note of what was decided, and let the ledger use it."""
         state, records = self.genesis.state, len(self._view.records)
-        if state is self._state and records == self._records:
-            return
-        if state == self._state and records == self._records:
-            self._state = state
-            return
         before, self._state = self._state, state
+        if (before, self._records) == (state, records):
+            return
         self._unsettled = True
         self.directory.name_seats(state.plan)
         wish, candidates = self.facts.role_wish, self.directory.candidates()
@@ -452,7 +472,10 @@ class Node:
             wait=self.wait,
             now=now,
         )
-        for key, value in self._registers.due_k3s(self.directory, record, now.at):
+        self._write_all(self._registers.due_k3s(self.directory, record, now.at), now)
+
+    def _write_all(self, records: Iterable[tuple[str, bytes]], now: Moment) -> None:
+        for key, value in records:
             self._write(key, value, now)
 
     def _write(self, key: str, value: bytes, now: Moment) -> None:
@@ -490,3 +513,19 @@ class Node:
         record = entry.value if entry.key.startswith("genesis/") else None
         if record is not None and self._contact.may_read(knows=bool(self.genesis.plans)):
             self._from_genesis(self.genesis.learn(record, now.at), now)
+
+    # What the ledger asks before it takes an entry. None means "not known yet", and an answer never
+    # turns from yes to no.
+
+    def _is_proven(self, key: str, value: bytes) -> bool | None:
+        network_id, quorum = self.network_id, self.bounds.quorum
+        if key.startswith("genesis/"):
+            return verify_record(value, key=key, network_id=network_id, quorum=quorum) is None
+        try:
+            record = read_seats(key, value, network_id=network_id).record
+        except BadRecord:
+            return False
+        return judge(record, self.genesis.plans, self._view.records)[0]
+
+    def _held_seat(self, node: NodeId) -> bool | None:
+        return True if node in self.served else None  # What a former server wrote stays lawful.

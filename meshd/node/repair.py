@@ -8,7 +8,8 @@ Invariant: no record of a changed seat reaches the ledger before the cluster its
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Collection, Iterator
+from contextlib import suppress
 from dataclasses import replace
 
 import msgspec
@@ -172,21 +173,19 @@ class Care:
         self._signer = signer
         self._network_id = network_id
         self.patience = RepairPatience(repair_after_s=repair_after_s)
-        self._vigil = RepairWatch(signer.node_id, self.patience)
-        self._waits: tuple[Instant, str] | None = None  # Since when, and for what now.
-        self._told: Outlook | None = None
-        self._looked_at = Instant(float("-inf"))
+        self._watch = RepairWatch(signer.node_id, self.patience)
+        self._told: Outlook | None = None  # As of the last look.
+        self._looked_at = self._waits_since = Instant(float("-inf"))
 
     def waits_for(self, now: float) -> str | None:
         """Return what is waited for, "" for nothing; None: another server has the Lease."""
-        if now - self._looked_at > 4 * LEASE_S:  # A look may fail.
+        if self._told is None or now - self._looked_at > 4 * LEASE_S:  # A look may fail.
             return None
-        return self._waits[1] if self._waits is not None else ""
+        return self._told.waits
 
     def health(self, now: Instant) -> Iterator[Finding]:
         """Yield what repair has waited for so long that somebody should know."""
-        since, why = self._waits or (now, "")
-        if self.waits_for(now) and now - since >= self.patience.settled_s:
+        if (why := self.waits_for(now)) and now - self._waits_since >= self.patience.settled_s:
             yield Finding(
                 code="MESH-4045",
                 severity="warning",
@@ -194,27 +193,18 @@ class Care:
             )
 
     def take(
-        self,
-        sight: Sight,
-        view: EntriesRead,
-        standing: Standing,
-        now: Moment,
-        write: Callable[[str, bytes, Moment], None],
-    ) -> list[Deeds]:
-        """Write what is new about the seats into the ledger, and return what is to be done."""
-        for key, value in view.rolls.to_publish(sight.records):
-            write(key, value, now)
+        self, sight: Sight, view: EntriesRead, standing: Standing, now: Moment
+    ) -> tuple[list[tuple[str, bytes]], list[Deeds]]:
+        """Return what to write into the ledger, as (key, value), and what to do after that."""
+        records = [*view.rolls.to_publish(sight.records)]
         for key, value in sight.records:
-            try:
-                found = read_change(value, network_id=self._network_id)
-            except BadRecord:
-                continue
-            if found.digest not in view.records:
-                write(key, value, now)
+            with suppress(BadRecord):
+                if read_change(value, network_id=self._network_id).digest not in view.records:
+                    records.append((key, value))
         steps = self._steps(view.directory, standing, sight, now)
         if self._told is not None and self._told.is_news_after(view.directory[view.me].outlook):
-            write(f"node/{view.me}/care", msgspec.msgpack.encode(self._told), now)
-        return steps
+            records.append((f"node/{view.me}/care", msgspec.msgpack.encode(self._told)))
+        return records, steps
 
     def _steps(
         self, directory: Directory, standing: Standing, sight: Sight, now: Moment
@@ -234,7 +224,7 @@ class Care:
             anew = msgspec.structs.replace(before, epoch=known.epoch, work=None)
             follows = anew.follow(known.last, revision=known.revision)
             return [Swap(version=sight.version, charter=follows, records=of_roll(sight.records))]
-        view = self._vigil.look(
+        view = self._watch.look(
             sight,
             charter,
             now.at,
@@ -254,11 +244,10 @@ class Care:
             address=_new_address(directory, plan),
         )
         step = next_step(view, now.at)
-        since = self._waits[0] if self._waits is not None else now.at
+        if self._told is None or not self._told.waits:
+            self._waits_since = now.at
         turn = self._turn(directory, plan)
         self._told = outlook_of(step, charter, directory, plan, sight=sight, now=now, turn=turn)
-        waits_for = self._told.waits or None
-        self._waits = (since, waits_for) if waits_for is not None else None
         self._looked_at = now.at
         match step:
             case None | Wait():

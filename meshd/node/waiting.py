@@ -542,21 +542,13 @@ def phase_of(
     """Return the phase that status shows: how far this node is on its way."""
     if not has_facts:
         return "starting"
-    match genesis.phase:
-        case "discovering":
-            return "discovering"
-        case "voting":
-            return "voting"
-        case "claimed" | "started" | "formed":
-            done = waiting is None and (genesis.phase == "formed" or seat == "none")
-            return "steady" if done else "joining"
-        case (
-            "halted-too-many-voters"
-            | "halted-settings-mismatch"
-            | "halted-equivocation"
-            | "halted-lost-memory"
-        ):
-            return "halted"
+    phase = genesis.phase
+    if phase.startswith("halted"):
+        return "halted"
+    if phase in ("claimed", "started", "formed"):
+        done = waiting is None and (phase == "formed" or seat == "none")
+        return "steady" if done else "joining"
+    return "voting" if phase == "voting" else "discovering"
 
 
 def _before_any_order(

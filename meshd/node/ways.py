@@ -15,9 +15,8 @@ from hashlib import blake2b, sha256
 from ipaddress import IPv4Network, ip_address
 from itertools import combinations, islice
 
-import ledger
-from ledger import Instant, Moment, NodeId, Replica
-from meshd.events import Connected, Disconnected, Event, Learn, LinkObserved, Note
+from ledger import Instant, NodeId
+from meshd.events import Connected, Learn, LinkObserved, Note
 from meshd.node.directory import ALL_LINKED_UP_TO, Directory, Known
 from meshd.node.publish import current_links
 from meshd.node.waiting import servers_out_of_reach
@@ -454,15 +453,3 @@ class WayFinder:
             if found != known.ways and known.facts is not None:
                 known.ways = found
                 yield Learn(known.node, known.facts.addresses, found)
-
-
-def link_effects(replica: Replica, event: Event, now: Moment) -> list[ledger.Effect]:
-    """Tell the replica of a neighbour that came or went."""
-    match event:
-        case Connected(peer):
-            return replica.connected(peer, now)
-        case Disconnected(peer):
-            replica.disconnected(peer)
-            return []
-        case _:
-            return []

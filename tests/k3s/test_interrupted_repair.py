@@ -172,10 +172,8 @@ class Cluster(Kubernetes):
         self, care: Care, view: EntriesRead, standing: Standing, sight: Sight
     ) -> list[Deeds]:
         """Return what is to be done, once the ledger has all that has to come before."""
-        written: dict[str, bytes] = {}
-        steps = care.take(
-            sight, view, standing, clock(), lambda key, value, __: written.update({key: value})
-        )
+        records, steps = care.take(sight, view, standing, clock())
+        written = dict(records)
         written.pop(f"node/{view.me}/care", None)  # What the others are told; it decides nothing.
         for value in written.values():
             await self._persist(value)

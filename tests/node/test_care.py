@@ -56,7 +56,7 @@ class Server:
                 at=Instant(self.now),
             )
             now = Moment(at=Instant(self.now), wall_ms=round(self.now * 1000))
-            self.steps = self.care.take(sight, self.view, standing, now, lambda *_: None)
+            _, self.steps = self.care.take(sight, self.view, standing, now)
         return self.codes()
 
     def codes(self) -> list[str]:

@@ -24,8 +24,6 @@ def findings(*, servers: int, lost: int) -> list[Finding]:
         health_items(
             directory,
             state=people.genesis("discovering"),
-            rejected={},
-            contradictions={},
             vip=None,
             servers=SERVERS[:servers],
         )
@@ -43,8 +41,6 @@ def test_a_server_that_lives_and_does_not_work_is_named_with_what_replaces_it() 
             health_items(
                 network,
                 state=formed,
-                rejected={},
-                contradictions={},
                 vip="10.0.0.50",
                 servers=servers,
             )

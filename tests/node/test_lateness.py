@@ -38,7 +38,7 @@ def late(by_s: float, *, every_s: float = LOOK_EVERY_S, for_s: float = 10.0) -> 
     found, now = Lateness(Instant(0.0)), 0.0
     while now < for_s:
         now = max(now + every_s, found.deadline) + by_s
-        assert found.is_all(Wakeup(), Instant(1e9), Instant(now))
+        found.note_turn(Instant(1e9), Instant(now))
     return found
 
 
@@ -61,7 +61,7 @@ def test_a_machine_that_is_late_now_and_then_names_them_after_two_minutes_too() 
     is_held = []
     for turn in range(120):
         by_s = 2.0 if turn % 7 == 0 else 0.0
-        found.is_all(Wakeup(), Instant(1e9), Instant(found.deadline + by_s))
+        found.note_turn(Instant(1e9), Instant(found.deadline + by_s))
         is_held.append(found.tell([SILENT]) != (SILENT,))
     assert any(is_held)
     assert not any(is_held[int(HELD_S / LOOK_EVERY_S) :])

@@ -71,8 +71,6 @@ def findings(directory: Directory, *, servers: int = 3) -> dict[str, tuple[str, 
     items = health_items(
         directory,
         state=people.genesis("discovering"),
-        rejected={},
-        contradictions={},
         vip="10.0.0.50",
         servers=people.IDS[:servers],
     )
