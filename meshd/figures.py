@@ -62,7 +62,7 @@ def read_figures(node: Node) -> Figures:
         if entry.value is not None
     )
     observed = node.observed
-    records = [known.k3s for known in living_servers(node, present) if known.k3s is not None]
+    records = [known.k3s for known in living_servers(node) if known.k3s is not None]
     counts = [one.nodes_ready for one in records if one.nodes_ready is not None]
     health = Counter((item.code, item.severity) for item in node.health)
     return Figures(

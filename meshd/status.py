@@ -352,9 +352,9 @@ def restarts_in(node: Node, present: frozenset[NodeId]) -> list[Known]:
     return servers + [one for one in due if one.node not in seats and one.node in present]
 
 
-def living_servers(node: Node, present: frozenset[NodeId]) -> list[Known]:
+def living_servers(node: Node) -> list[Known]:
     """Return the seats whose API answers, as they say, and that are not seen as dead."""
-    heard = heard_servers(node.directory, node.standing.plan, present)
+    heard = heard_servers(node.directory, node.standing.plan)
     return [known for known in heard if known.endpoint is not None]
 
 
@@ -364,7 +364,7 @@ def vip_of(node: Node) -> VirtualAddress:
 
 
 def _cluster(node: Node, present: frozenset[NodeId], vip: VirtualAddress) -> ClusterStatus:
-    servers, plan = living_servers(node, present), node.standing.plan
+    servers, plan = living_servers(node), node.standing.plan
     records = [known.k3s for known in servers if known.k3s is not None]
     endpoint = vip.instead or (servers[0].endpoint if servers else None)
     if vip.address is not None and vip.problem is None:

@@ -142,7 +142,7 @@ def _could_hold(node: Node, whose: NodeId) -> Cause:
         return Cause(subject="can hold", text=f"{name} can hold it if it gets a seat")
     if plan.seat_of(whose) is None:
         return Cause(subject="can hold", text=f"{name} cannot: it has no seat")
-    serving = [known.node for known in living_servers(node, node.directory.present())]
+    serving = [known.node for known in living_servers(node)]
     state = "its API answers" if whose in serving else "its API does not answer now"
     entries = own_entry(node, whose, "k3s")
     return Cause(subject="can hold", text=f"{name} can: it has a seat; {state}", entries=entries)
@@ -164,7 +164,7 @@ def _changes(node: Node, given: Given, vip: VirtualAddress) -> tuple[str, ...]:
             f"you do this: {remedy(i)}" for i in node.health if i.code in ("MESH-3305", "MESH-6032")
         )
         return tuple(missing) or ("a server whose API answers takes kube-vip's lease",)
-    able = [known.name for known in living_servers(node, node.directory.present())]
+    able = [known.name for known in living_servers(node)]
     heirs = " or ".join(name for name in able if name != vip.holder) or "nobody"
     silent = f"{vip.holder} does not renew its lease for {given.vip_lease_s} s"
     return (

@@ -8,7 +8,7 @@ Invariant: only what a node itself signed stands in `facts`, `k3s`, `ports`, `ou
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 
 from ledger import Moment, NodeId
@@ -23,7 +23,7 @@ from meshd.schema import (
     PortsRecord,
     Way,
 )
-from roles import Candidate, ClusterPlan, RoleWish
+from roles import Candidate, ClusterPlan, RoleWish, Seat
 
 NO_PORTS = PortsRecord()
 
@@ -163,6 +163,15 @@ class Known:
         """Return the URL of its Kubernetes API while that answers, as it says."""
         return self.k3s.endpoint if self.k3s is not None else None
 
+    @property
+    def is_ready(self) -> bool:
+        """Whether its k3s is ready, as it says."""
+        return self.k3s is not None and self.k3s.state == "ready"
+
+    def k3s_in(self, plan: ClusterPlan) -> K3sRecord | None:
+        """Return what it says of its k3s, if that belongs to the plan's cluster or is about to."""
+        return self.k3s if self.k3s and self.k3s.cluster_id == plan.cluster_id else None
+
 
 class Directory:
     """All known nodes, this one included, in the order of their ids."""
@@ -266,6 +275,14 @@ class Directory:
         """Return the name of a node, known or not."""
         known = self._known.get(node)
         return known.name if known is not None else node[-8:]
+
+    def names(self, seats: Iterable[Seat]) -> str:
+        """Return the names of the machines with these seats, with commas."""
+        return ", ".join(self.name(seat.node) for seat in seats)
+
+    def here(self) -> list[Known]:
+        """Return the nodes that are `present`, in the order of their ids."""
+        return [self._known[node] for node in sorted(self.present())]
 
     def present(self) -> frozenset[NodeId]:
         """Return the nodes that can be reached now: connected, or neighbours of such, and so on.

@@ -32,10 +32,9 @@ def doubled_addresses(directory: Directory, servers: Collection[NodeId]) -> Iter
         directory: who is known.
         servers: who has a seat, once there is a plan.
     """
-    present = directory.present()
     at: defaultdict[str, list[Known]] = defaultdict(list)
-    for known in directory:
-        if known.node_ip is not None and known.node in present:
+    for known in directory.here():
+        if known.node_ip is not None:
             at[known.node_ip].append(known)
     for address, having in sorted(at.items()):
         if len(having) > 1:
@@ -145,8 +144,8 @@ def _doubled_address(
     """Say who holds the virtual address in each of two clusters that came of one token."""
     holders: dict[str, str] = {}
     for plan in (state.plan, *state.rivals) if vip and state.plan is not None else ():
-        for record in (directory[seat.node].k3s for seat in plan.seats):
-            if record is not None and record.vip_holder and record.cluster_id == plan.cluster_id:
+        for record in (directory[seat.node].k3s_in(plan) for seat in plan.seats):
+            if record is not None and record.vip_holder:
                 holders[plan.cluster_id] = record.vip_holder
     if len(holders) > 1:
         found = ", ".join(f"{holder} in cluster {key[:8]}" for key, holder in holders.items())
@@ -164,8 +163,7 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
     back = [(one, now) for one in lost if (now := successor_of(directory, one, present))]
     formers = [former for former, _ in back]
     missed = sorted((one for one in lost if one not in formers), key=lambda one: one.name)
-    records = [directory[node].k3s for node in present]
-    voters = {name for record in records if record is not None for name in record.voters}
+    voters = {name for one in directory.here() if one.k3s for name in one.k3s.voters}
     removed = [former for former, _ in back if voters and node_name_of(former) not in voters]
     left, majority = len(servers) - len(lost), (len(servers) - len(removed)) // 2 + 1
     spare = left - majority
@@ -204,8 +202,8 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
 def _broken_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator[Finding]:
     """Say on which servers that live k3s does not work, and will not by itself."""
     is_only = len(servers) == 1
-    for known in (directory[node] for node in sorted(servers) if node in directory.present()):
-        if known.k3s is not None and known.k3s.state == "failed":
+    for known in directory.here():
+        if known.node in servers and known.k3s is not None and known.k3s.state == "failed":
             yield Finding(
                 code="MESH-3318",
                 severity="warning",

@@ -156,7 +156,7 @@ def _claim(directory: Directory, plan: ClusterPlan, votes: int) -> Note:
     nodes = tuple(seat.node for seat in plan.seats)
     text = (
         f"attempt {plan.generation}: {directory.name(plan.initialiser)} starts the cluster, "
-        f"control plane {', '.join(map(directory.name, nodes))}; {votes} votes"
+        f"control plane {directory.names(plan.seats)}; {votes} votes"
     )
     key = f"genesis/{plan.generation}/claim"
     return Note(kind="claim_decided", text=text, nodes=nodes, key=key)

@@ -187,8 +187,7 @@ def _cluster_of(known: Known) -> str:
 
 def _named(directory: Directory) -> set[str]:
     """Return the clusters that the others who are here say they are in."""
-    present = directory.present() - {directory.me}
-    return {_cluster_of(known) for known in directory if known.node in present}
+    return {_cluster_of(known) for known in directory.here() if known.node != directory.me}
 
 
 def _doubt(plans: Iterable[ClusterPlan]) -> Finding:

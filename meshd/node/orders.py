@@ -30,11 +30,13 @@ def members_to_remove(directory: Directory, plan: ClusterPlan) -> tuple[str, ...
     is removed; of those the first in the plan does it.
     """
     seats = [directory[seat.node] for seat in plan.seats]
-    lost = [known for known in seats if _lost(known, plan)]
-    others = [known for known in seats if known not in lost]
-    if not lost or not all(_is_ready(known, directory.me, plan) for known in others):
-        return ()
+    lost = [one for one in seats if (record := one.k3s_in(plan)) and record.lost_database]
+    others = [one for one in seats if one not in lost]
     if not others or others[0].node != directory.me:
+        return ()
+    if not all(one.k3s_in(plan) and one.is_ready for one in others):
+        return ()
+    if any(one.is_gone for one in others[1:]):
         return ()
     names = {seat.node: seat.node_name for seat in plan.seats}
     return tuple(names[known.node] for known in lost)
@@ -56,18 +58,6 @@ def given_up_nodes(directory: Directory, succession: Succession) -> tuple[str, .
     return tuple(seat.node_name for seat in seats if seat.node in last.dead)
 
 
-def _lost(known: Known, plan: ClusterPlan) -> bool:
-    record = known.k3s
-    return record is not None and record.lost_database and record.cluster_id == plan.cluster_id
-
-
-def _is_ready(known: Known, me: NodeId, plan: ClusterPlan) -> bool:
-    record = known.k3s
-    if record is None or record.state != "ready" or record.cluster_id != plan.cluster_id:
-        return False
-    return known.node == me or not known.is_gone
-
-
 SeatKind = Literal["initialiser", "server", "worker", "none"]
 
 SERVER_SECRETS = ("agent-token", "server-token")
@@ -86,9 +76,7 @@ class Standing:
     lease_until: Instant | None = None  # Of k3s on this node; None: no limit.
     stop: bool = False  # K3s of the plan is to be down here, for good.
     abandoned: tuple[str, ...] = ()  # Clusters of generations that are over.
-    succession: Succession = field(
-        default_factory=Succession
-    )  # Resets and changes since the cluster formed; `plan` has its seats.
+    succession: Succession = field(default_factory=Succession)  # `plan` has its seats.
 
     @property
     def epoch(self) -> int:
@@ -161,6 +149,7 @@ def order_for(
         return replace(order, abandoned=standing.abandoned) if standing.abandoned else order
     serves = order.formed and order.seat != "worker"
     lost = members_to_remove(directory, order.plan) if serves else ()
+    heard = _heard_seats(directory, order.plan, standing) if serves else ()
     return replace(
         order,
         abandoned=standing.abandoned,
@@ -169,8 +158,8 @@ def order_for(
         servers_version=_version_at(directory, order),
         remove=(*lost, *given_up_nodes(directory, standing.succession)),
         rival=_rival(directory, order.plan, standing) if serves else None,
-        heard=_heard_seats(directory, order.plan, standing) if serves else (),
-        serving=_serving_seats(directory, order.plan, standing) if serves else (),
+        heard=heard,
+        serving=tuple(directory.name(one) for one in heard if answers(directory[one], order.plan)),
         restart=order.seat == "worker" and _may_restart(directory, order.plan),
         settings=agreed_settings(directory, order.plan) if serves else "",
         belonging=_belonging(directory, order.plan) if serves and has_roll else None,
@@ -249,9 +238,8 @@ def _rival(directory: Directory, plan: ClusterPlan, standing: Standing) -> str |
 
 def is_resetting(known: Known, plan: ClusterPlan, epoch: int) -> bool:
     """Whether a reset of the cluster is under way there, as it says; only servers are asked."""
-    record = known.k3s
-    ours = record is not None and record.cluster_id == plan.cluster_id
-    return ours and record is not None and record.resetting > epoch
+    record = known.k3s_in(plan)
+    return record is not None and record.resetting > epoch
 
 
 def _heard_seats(directory: Directory, plan: ClusterPlan, standing: Standing) -> tuple[NodeId, ...]:
@@ -263,12 +251,6 @@ def _heard_seats(directory: Directory, plan: ClusterPlan, standing: Standing) ->
     return tuple(seat.node for seat in seats if seat.node in present and seat.node != directory.me)
 
 
-def _serving_seats(directory: Directory, plan: ClusterPlan, standing: Standing) -> tuple[str, ...]:
-    """Return the names of other servers whose API answers; only while a reset is under way here."""
-    heard = _heard_seats(directory, plan, standing)
-    return tuple(directory.name(node) for node in heard if answers(directory[node], plan))
-
-
 def concerned(plan: ClusterPlan, succession: Succession) -> tuple[Seat, ...]:
     """Return the seats, and those of resets that contradict what is followed here."""
     rivals = (one for one in succession.rivals if one not in succession.chain)
@@ -278,7 +260,7 @@ def concerned(plan: ClusterPlan, succession: Succession) -> tuple[Seat, ...]:
 
 def answers(known: Known, plan: ClusterPlan) -> bool:
     """Whether an API server of the cluster answers there, with whatever database."""
-    return _has_part_in(known, plan) and known.endpoint is not None
+    return known.k3s_in(plan) is not None and known.endpoint is not None
 
 
 def _retire(directory: Directory, standing: Standing, wish: RoleWish) -> Retire | None:
@@ -422,7 +404,7 @@ def _joined_at_first(directory: Directory, plan: ClusterPlan) -> Seat | None:
     is_last = not is_second and len(joining) == 2
     server = second if is_last and (not voters or second.node_name in voters) else first
     early = is_second or server == second
-    begins = _has_part_in(directory[server.node], plan) if early else bool(voters)
+    begins = directory[server.node].k3s_in(plan) is not None if early else bool(voters)
     return server if begins or _was_sent(directory, plan) else None
 
 
@@ -447,12 +429,7 @@ def follows(known: Known, standing: Standing) -> bool:
 
 def _was_sent(directory: Directory, plan: ClusterPlan) -> bool:
     """Whether this node had an order under `plan` before: its own record says so, durably."""
-    return _has_part_in(directory[directory.me], plan)
-
-
-def _has_part_in(known: Known, plan: ClusterPlan) -> bool:
-    """Whether k3s there belongs to the plan's cluster, or is to."""
-    return known.k3s is not None and known.k3s.cluster_id == plan.cluster_id
+    return directory[directory.me].k3s_in(plan) is not None
 
 
 def _serves(known: Known, plan: ClusterPlan, standing: Standing) -> bool:

@@ -61,7 +61,7 @@ def outlook_now(directory: Directory, servers: Collection[NodeId]) -> Outlook | 
     carer = carer_of(directory, servers)
     if carer is None or carer.node not in directory.present():
         return None
-    return carer.outlook if carer.k3s is not None and carer.k3s.state == "ready" else None
+    return carer.outlook if carer.is_ready else None
 
 
 def was_taken_out(directory: Directory, servers: Collection[NodeId], known: Known) -> bool:
@@ -140,8 +140,7 @@ def _taken_out(
     for known in directory:
         if known.node in present or known.facts is None:
             continue
-        was_in = known.k3s is not None and known.k3s.cluster_id == plan.cluster_id
-        is_deleted = was_in and known.facts.node_name not in nodes
+        is_deleted = known.k3s_in(plan) is not None and known.facts.node_name not in nodes
         if known.node in charter.given_up or (is_deleted and plan.seat_of(known.node) is None):
             found.append(known)
     found.sort(key=lambda one: one.since[1].at if one.since is not None else 0.0, reverse=True)
@@ -230,7 +229,7 @@ class Care:
             now.at,
             seats=plan.seats,
             heard=directory.present(),
-            well=[one.node for one in directory if one.k3s and one.k3s.state == "ready"],
+            well=[one.node for one in directory if one.is_ready],
             spares=[] if is_refused(directory, plan) else ready_spares(directory, plan),
             workers=_workers(directory, plan),
             wall_ms=now.wall_ms,
@@ -319,9 +318,7 @@ def ready_spares(directory: Directory, plan: ClusterPlan) -> list[Seat]:
 
 
 def _ranked_spares(directory: Directory, plan: ClusterPlan) -> Ranking:
-    present = directory.present()
-    here = [one for known in directory if known.node in present if (one := known.candidate)]
-    return rank_spares(plan, here)
+    return rank_spares(plan, [one for known in directory.here() if (one := known.candidate)])
 
 
 def _restarts(directory: Directory, plan: ClusterPlan) -> dict[NodeId, K3sRecord]:
@@ -357,8 +354,7 @@ def _new_address(directory: Directory, plan: ClusterPlan) -> Readdress | None:
 
 def _oldest(directory: Directory) -> int:
     """Return the newest protocol that all who are here read."""
-    facts = [directory[node].facts for node in directory.present()]
-    return min((one.protocol_max for one in facts if one is not None), default=1)
+    return min((one.facts.protocol_max for one in directory.here() if one.facts), default=1)
 
 
 def _workers(directory: Directory, plan: ClusterPlan) -> list[Seat]:
@@ -374,12 +370,11 @@ def _obstacle(directory: Directory, standing: Standing, charter: Charter) -> str
     """Return why no seat may change now."""
     plan, known = standing.plan, standing.succession
     assert plan is not None
-    present = [directory[node] for node in sorted(directory.present())]
     if known.rivals or known.parted:
         return "you to choose between changes of the seats that contradict each other"
     if charter.last != known.last.hex():
         return "the newest change of the seats to reach this server"
-    for one in present:
+    for one in directory.here():
         if is_resetting(one, plan, standing.epoch):
             return f"the reset on {one.name} to end"
         if one.facts is not None and one.facts.protocol_max < CHANGES_PROTOCOL:
@@ -418,7 +413,7 @@ def wished(
     """
     plan = standing.plan
     if plan is None or not standing.formed or plan.seat_of(directory.me) is None:
-        servers = ", ".join(directory.name(seat.node) for seat in plan.seats) if plan else ""
+        servers = directory.names(plan.seats) if plan else ""
         raise NotPermitted(
             "MESH-4042",
             "this machine is not a server of a formed cluster",
@@ -490,9 +485,7 @@ def _refuse_removal(directory: Directory, plan: ClusterPlan, gone: NodeId, *, de
     if plan.seat_of(gone) is None:
         return
     others = [directory[seat.node] for seat in plan.seats if seat.node != gone]
-    healthy = [
-        one for one in others if one.node in present and one.k3s and one.k3s.state == "ready"
-    ]
+    healthy = [one for one in others if one.node in present and one.is_ready]
     if not others or losses_borne(len(others), len(healthy)) < 0:
         raise MeshdError(
             "MESH-4043",

@@ -82,9 +82,8 @@ def refuse_rivals_at_work(
 ) -> None:
     """Refuse while a database is heard to go on that would go on beside this one's."""
     survivors = {rival.record.survivor for rival in rivals}
-    present = directory.present()
-    for known in directory.others():
-        if known.node not in present:
+    for known in directory.here():
+        if known.node == directory.me:
             continue
         if known.node in survivors or (answers(known, plan) and not follows(known, standing)):
             raise MeshdError(
@@ -109,7 +108,7 @@ def refuse_at_work(directory: Directory, standing: Standing, plan: ClusterPlan) 
     if len(serving) > len(plan.seats) // 2:
         raise MeshdError(
             "MESH-4021",
-            f"{names_of(directory, serving)} serve without this node: its reset would split them",
+            f"{directory.names(serving)} serve without this node: its reset would split them",
             fix="power off enough of them that they have no majority, and name those with "
             "--confirm-dead: they come back as workers",
         )
@@ -135,7 +134,7 @@ def refuse_unaccounted(directory: Directory, silent: Sequence[Seat]) -> None:
     if silent:
         raise MeshdError(
             "MESH-4023",
-            f"{names_of(directory, silent)} is not heard, and not named dead: it may still run "
+            f"{directory.names(silent)} is not heard, and not named dead: it may still run "
             "where this node cannot see it",
             fix="bring it back; or, if it will never run with its old disk again, add "
             + " ".join(f"--confirm-dead {directory.name(seat.node)}" for seat in silent),
@@ -155,7 +154,7 @@ def refuse_majority(directory: Directory, plan: ClusterPlan, steady: Sequence[Se
     )
     if moved:
         fix = (
-            f"{names_of(directory, moved)} has a new address: give it the old one back; or, "
+            f"{directory.names(moved)} has a new address: give it the old one back; or, "
             "if the old addresses are gone for good, add --readdress"
         )
     raise MeshdError(
@@ -172,9 +171,7 @@ def refuse_under_way(directory: Directory, standing: Standing) -> None:
     plan = standing.plan
     assert plan is not None
     for known in (directory[s.node] for s in concerned(plan, standing.succession)):
-        if not is_resetting(known, plan, standing.epoch):
-            continue
-        if known.node == directory.me or known.node in present:
+        if known.node in present and is_resetting(known, plan, standing.epoch):
             raise MeshdError("MESH-4026", f"a reset is under way on {known.name}")
 
 
@@ -188,11 +185,6 @@ def rivals_text(directory: Directory, succession: Succession) -> str:
         f"etcd's membership was reset on {' and on '.join(told)}, each without the other: each has "
         "its own database since, and they differ"
     )
-
-
-def names_of(directory: Directory, seats: Sequence[Seat]) -> str:
-    """Return the names of several seats, with commas."""
-    return ", ".join(directory.name(seat.node) for seat in seats)
 
 
 class Move(NamedTuple):
@@ -222,8 +214,7 @@ def moved_alone(directory: Directory, standing: Standing) -> Move | None:
     for known in directory.others():
         record = known.k3s
         is_server = record is not None and record.seat in ("initialiser", "server")
-        belongs = record is not None and record.cluster_id == plan.cluster_id
-        if is_server or (belongs and known.node not in present):
+        if is_server or (known.k3s_in(plan) and known.node not in present):
             return None
     try:
         (seat,) = seats_now(directory, plan, plan.seats)
@@ -319,7 +310,7 @@ def propose_reset(
         raise NotPermitted(
             "MESH-4020",
             "this node has no seat in the control plane, so it has no database",
-            fix=f"run it on one of {names_of(directory, plan.seats)}",
+            fix=f"run it on one of {directory.names(plan.seats)}",
         )
     rivals = rivals_of(directory, standing)
     nameable = concerned(plan, standing.succession)
@@ -429,9 +420,9 @@ def seats_notes(directory: Directory, before: Succession, after: Succession) -> 
 
 def reset_text(directory: Directory, record: SeatsRecord) -> str:
     """Return one reset in words; the time is the survivor's."""
-    rest = [directory.name(seat.node) for seat in record.seats[1:]]
+    rest = record.seats[1:]
     verb = "joins" if len(rest) == 1 else "join"
-    joins = f"; {', '.join(rest)} {verb} again with an empty database" if rest else ""
+    joins = f"; {directory.names(rest)} {verb} again with an empty database" if rest else ""
     dead = ", ".join(directory.name(node) for node in record.dead) or "nobody"
     restored = f", restored from {record.snapshot}" if record.snapshot else ""
     survivor = directory.name(record.survivor)
@@ -448,8 +439,7 @@ def reset_health(directory: Directory, standing: Standing) -> Iterator[Finding]:
     if plan is None or not standing.formed:
         return
     if succession.rivals:
-        message = rivals_text(directory, succession)
-        yield Finding(code="MESH-4029", severity="error", text=message)
+        yield Finding(code="MESH-4029", text=rivals_text(directory, succession))
     if succession.parted:
         names = " and ".join(directory.name(one.record.signer) for one in succession.parted)
         yield Finding(
@@ -457,10 +447,8 @@ def reset_health(directory: Directory, standing: Standing) -> Iterator[Finding]:
             text=f"{names} each changed a seat of the control plane without knowing of the "
             "other's change: neither counts",
         )
-    present = directory.present()
-    for known in directory:
-        record = known.k3s
-        if record is None or record.cluster_id != plan.cluster_id or known.node not in present:
+    for known in directory.here():
+        if (record := known.k3s_in(plan)) is None:
             continue
         if record.superseded:
             yield Finding(

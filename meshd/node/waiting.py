@@ -68,10 +68,10 @@ def probes(directory: Directory, plan: ClusterPlan | None) -> tuple[Probe, ...]:
     me = directory[directory.me].facts
     servers = {seat.node for seat in plan.seats} if plan is not None else set()
     own, found = directory[directory.me].ports.listens, []
-    for known in _others_here(directory):
+    for known in directory.here():
         address = known.node_ip
         if address is None or me is None or address == me.node_ip:
-            continue  # Behind equal NAT boxes all have one address: this machine would answer.
+            continue  # This machine would answer: behind equal NAT boxes all have one address.
         if known.node in servers or known.connected:
             found += [
                 Probe(node=known.node, address=address, opening=_BY_KEY[key])
@@ -86,8 +86,7 @@ def closed_ports(directory: Directory, *, whose: NodeId) -> tuple[ClosedPorts, .
     """Return what `whose` cannot reach on others, then what others cannot reach on it."""
     if not any(known.ports.closed for known in directory):
         return ()
-    one, present = directory[whose], directory.present() - {whose}
-    others = [known for known in directory if known.node in present]
+    one, others = directory[whose], [known for known in directory.here() if known.node != whose]
     outward = [closed for other in others for closed in _between(of=other, to=one)]
     return (*outward, *(closed for other in others for closed in _between(of=one, to=other)))
 
@@ -120,11 +119,6 @@ def closed_items(directory: Directory) -> list[Finding]:
 def _can_be_tried(opening: Opening, own: Collection[str]) -> bool:
     """Whether a port answers at all: of UDP only flannel's does, by what comes through it."""
     return opening.protocol == "tcp" or (opening.port == VXLAN_PORT and opening.key in own)
-
-
-def _others_here(directory: Directory) -> Iterator[Known]:
-    present = directory.present()
-    return (known for known in directory.others() if known.node in present)
 
 
 def _between(*, of: Known, to: Known) -> Iterator[ClosedPorts]:
@@ -227,11 +221,10 @@ class VirtualAddress:
     findings: tuple[Finding, ...] = ()
 
 
-def heard_servers(
-    directory: Directory, plan: ClusterPlan | None, present: frozenset[NodeId]
-) -> list[Known]:
+def heard_servers(directory: Directory, plan: ClusterPlan | None) -> list[Known]:
     """Return the members with a seat that are not seen as dead, in the plan's order."""
     seats = [directory[seat.node] for seat in plan.seats] if plan is not None else []
+    present = directory.present()
     return [one for one in seats if directory.state_of(one, present) in ("alive", "suspect")]
 
 
@@ -241,15 +234,11 @@ def service_health(
     """Return what keeps users from the API of a formed cluster; the arguments are `see_vip`'s."""
     if standing.plan is None or not standing.formed:
         return ()
-    heard = heard_servers(directory, standing.plan, directory.present())
+    heard = heard_servers(directory, standing.plan)
     if 2 * len(heard) > len(standing.plan.seats) and not any(one.endpoint for one in heard):
         each = "; ".join(f"{one.name}: {_words(one)}" for one in heard[:NAMES_SHOWN])
-        return (
-            Finding(
-                code="MESH-6032",
-                text=f"the Kubernetes API answers on no server ({each})",
-            ),
-        )
+        text = f"the Kubernetes API answers on no server ({each})"
+        return (Finding(code="MESH-6032", text=text),)
     return see_vip(directory, standing, setting, observed).findings
 
 
@@ -348,12 +337,11 @@ class _Scene:
 
 
 def _look(directory: Directory, plan: ClusterPlan, observed: K3sObserved | None) -> _Scene:
-    present = directory.present()
-    heard = heard_servers(directory, plan, present)
+    heard = heard_servers(directory, plan)
     said = [observed.vip_holder] if observed is not None else []
     said += [one.k3s.vip_holder for one in heard if one.k3s is not None]
     named = next(filter(None, said), None)
-    others = [one for one in directory.others() if one.node in present and one.k3s is not None]
+    others = [one for one in directory.here() if one.node != directory.me and one.k3s is not None]
     return _Scene(
         seats=len(plan.seats),
         heard=heard,
@@ -569,7 +557,7 @@ def _before_any_order(
             text = f"{first} to hand over the {' and the '.join(missing)}"
             return _on_others(directory, text, [plan.initialiser])
         case "worker":
-            names = ", ".join(map(directory.name, servers))
+            names = directory.names(plan.seats)
             if genesis.phase != "formed":
                 text = f"the control plane ({names}) to be complete"
             elif any(name not in sealed for name in WORKER_SECRETS):
@@ -622,7 +610,7 @@ def _no_way(directory: Directory, plan: ClusterPlan) -> Wait | None:
 
 def _lost_majority(directory: Directory, plan: ClusterPlan) -> Wait | None:
     """Return which servers are missing if no k3s can work for the want of them, else None."""
-    heard = {one.node for one in heard_servers(directory, plan, directory.present())}
+    heard = {one.node for one in heard_servers(directory, plan)}
     if 2 * len(heard) > len(plan.seats):
         return None
     missing = [seat.node for seat in plan.seats if seat.node not in heard]

@@ -226,10 +226,9 @@ def relay_health(directory: Directory, named: Collection[str]) -> Iterator[Findi
         named: `p2p.meshd.relays`.
     """
     present = directory.present()
-    here = [known for known in directory.others() if known.node in present]
     yield from _unknown_relays(directory, named)
     yield from _no_way_to_a_server(directory)
-    yield from _one_relay_only(directory, here)
+    yield from _one_relay_only(directory)
     pairs = len(present) * (len(present) - 1) // 2
     carried = connections_carried(directory, present)[directory.me]
     if pairs >= PAIRS_MIN and carried > pairs / 2:
@@ -271,9 +270,9 @@ def _no_way_to_a_server(directory: Directory) -> Iterator[Finding]:
         )
 
 
-def _one_relay_only(directory: Directory, here: Collection[Known]) -> Iterator[Finding]:
+def _one_relay_only(directory: Directory) -> Iterator[Finding]:
     behind: dict[str, list[Known]] = {}
-    for known in here:
+    for known in directory.here():
         if known.is_relayed and known.ways:
             shared = set(known.ways[0]).intersection(*known.ways[1:2])
             for relay in shared:
