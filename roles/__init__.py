@@ -4,9 +4,12 @@ from roles.genesis import Genesis
 from roles.paxos.log import ProvenClusters
 from roles.paxos.messages import VOTES_MAX, read_record, verify_record
 from roles.plan import SERVER_WISHES, Bounds, Candidate, ClusterPlan, RoleWish, Seat
-from roles.ranking import Ranking, elect, rank
+from roles.ranking import Ranking, rank
 from roles.readiness import K3sReading
 from roles.state import (
+    LONG_AGO,
+    NEVER,
+    NO_LEASE,
     Effect,
     Finding,
     GenesisPhase,
@@ -19,16 +22,18 @@ from roles.state import (
     SlotState,
     Wait,
 )
-from roles.voters import Electorate, electorate, is_willing
+from roles.voters import electorate, is_willing
 
 __all__ = [
+    "LONG_AGO",
+    "NEVER",
+    "NO_LEASE",
     "SERVER_WISHES",
     "VOTES_MAX",
     "Bounds",
     "Candidate",
     "ClusterPlan",
     "Effect",
-    "Electorate",
     "Finding",
     "Genesis",
     "GenesisPhase",
@@ -45,7 +50,6 @@ __all__ = [
     "Slot",
     "SlotState",
     "Wait",
-    "elect",
     "electorate",
     "is_willing",
     "rank",

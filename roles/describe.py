@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from ledger import NodeId
@@ -19,6 +19,7 @@ from roles.paxos.messages import (
     Void,
     decode_value,
     done_voters_min,
+    in_order,
 )
 from roles.plan import SERVER_WISHES, Candidate, ClusterPlan, in_words
 from roles.ranking import OPEN_SETTLE_S
@@ -69,7 +70,7 @@ def describe(current: Generation) -> GenesisState:
         spent=current.log.spent,
         rivals=_rivals(current),
         excluded=current.voter.electorate.excluded,
-        problems=_problems(current, halt=halt if not formed else None),
+        problems=tuple(_problems(current, None if formed else halt)),
     )
 
 
@@ -159,65 +160,49 @@ def _pair(ballot: Ballot | None) -> tuple[int, NodeId] | None:
 def _value_in_words(current: Generation, value: Value) -> str:
     match value:
         case Claim(plan):
-            members = ", ".join(current.name(seat.node) for seat in plan.seats)
-            return (
-                f"{current.name(plan.initialiser)} starts cluster {plan.cluster_id[:8]} ({members})"
-            )
+            first, members = current.name(plan.initialiser), _members(current, plan)
+            return f"{first} starts cluster {plan.cluster_id[:8]} ({members})"
         case Started(initialiser):
             return f"{current.name(initialiser)} may start it"
         case Done(_, _, voters):
             return f"formed, with {len(voters)} etcd voters"
-        case Abandon(_, reason, _):
-            return f"abandoned: {reason}"
-        case Void():
+        case Abandon() | Void():
             return f"abandoned: {value.reason}"
 
 
-def _problems(current: Generation, *, halt: Finding | None) -> tuple[Finding, ...]:
-    faulty = (
-        Finding(
-            code="MESH-4006",
-            text=f"{current.name(culprit)} signed two values for one ballot; "
-            "its votes do not count",
-        )
-        for culprit in sorted(current.log.journal.proofs)
-        if not current.memory.formed  # Nobody votes any more.
-    )
-    doubled = (
-        Finding(
+def _problems(current: Generation, halt: Finding | None) -> Iterator[Finding]:
+    """Yield what is wrong. Once the cluster has formed, only a second cluster still matters."""
+    memory, log = current.memory, current.log
+    if halt is not None:
+        yield halt
+    for culprit in () if memory.formed else sorted(log.journal.proofs):
+        text = f"{current.name(culprit)} signed two values for one ballot; its votes do not count"
+        yield Finding(code="MESH-4006", text=text)
+    for conflicts in _by_cluster(current):
+        yield Finding(
             code="MESH-4007",
             text="a second cluster was planned with this token, by "
             f"{current.names({one for c in conflicts for one in c.signers})}: "
             f"{_how_it_came(current)}{_both(current, conflicts[0])}",
             fix=_way_out(current, conflicts[0]),
         )
-        for conflicts in _by_cluster(current)
-    )
-    shut_out = (
-        Finding(
+    if memory.formed:
+        return
+    for node in sorted(current.proposer.rounds.shut_out):
+        yield Finding(
             code="MESH-4037",
             severity="warning",
             text=f"{current.name(node)} asks for votes without a pause, and so keeps the others "
             "from forming the cluster: it gets no answer for 10 minutes",
         )
-        for node in sorted(current.proposer.rounds.shut_out)
-        if not current.memory.formed
-    )
-    gave_up = current.memory.gave_up
-    given_up = (
-        [
-            Finding(
-                code="MESH-4009",
-                severity="warning",
-                text=f"this node gave up attempt {current.memory.generation} to start the cluster: "
-                f"{gave_up}",
-                fix="see MESH-4007" if current.log.void is None and current.log.conflicts else "",
-            )
-        ]
-        if gave_up is not None and not current.memory.formed
-        else []
-    )
-    return (*([halt] if halt is not None else []), *faulty, *doubled, *shut_out, *given_up)
+    if memory.gave_up is not None:
+        yield Finding(
+            code="MESH-4009",
+            severity="warning",
+            text=f"this node gave up attempt {memory.generation} to start the cluster: "
+            f"{memory.gave_up}",
+            fix="see MESH-4007" if log.void is None and log.conflicts else "",
+        )
 
 
 def _way_out(current: Generation, conflict: Decision) -> str:
@@ -237,11 +222,8 @@ def _way_out(current: Generation, conflict: Decision) -> str:
 
 def _by_cluster(current: Generation) -> list[list[Decision]]:
     """Return what contradicts the log here, by the cluster that it is of, in the log's order."""
-    order = sorted(
-        current.log.conflicts.values(), key=lambda c: (c.generation, SLOTS.index(c.slot))
-    )
     found: dict[str, list[Decision]] = {}
-    for conflict in order:
+    for conflict in sorted(current.log.conflicts.values(), key=lambda one: in_order(one.place)):
         plan = _plan_of(current, conflict)
         found.setdefault(plan.cluster_id if plan is not None else "", []).append(conflict)
     return list(found.values())
@@ -279,8 +261,11 @@ def _rivals(current: Generation) -> tuple[ClusterPlan, ...]:
 
 
 def _cluster(current: Generation, plan: ClusterPlan) -> str:
-    members = ", ".join(current.name(seat.node) for seat in plan.seats)
-    return f"{plan.cluster_id[:8]} of {current.name(plan.initialiser)} ({members})"
+    return f"{plan.cluster_id[:8]} of {current.name(plan.initialiser)} ({_members(current, plan)})"
+
+
+def _members(current: Generation, plan: ClusterPlan) -> str:
+    return ", ".join(current.name(seat.node) for seat in plan.seats)
 
 
 def _wait(current: Generation) -> Wait:
@@ -320,7 +305,7 @@ def _wait_for_done(current: Generation, plan: ClusterPlan) -> Wait:
         if lease.role == "initialiser" and lease.until == 0.0:
             return Wait(f"{current.quorum} voters to let k3s run: {len(lease.answered)} answered")
     needed = done_voters_min(len(plan.seats))
-    members = ", ".join(current.name(seat.node) for seat in plan.seats)
+    members = _members(current, plan)
     joined = current.evidence.joined
     seen = f"{len(joined)} of {needed} etcd voters seen from here"
     absent = [seat.node for seat in plan.seats if seat.node_name not in joined]

@@ -34,7 +34,6 @@ it, so a crash between any two effects loses nothing that anyone relies on.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterable, Sequence
 from random import Random
 
@@ -77,7 +76,7 @@ from roles.paxos.messages import (
 from roles.plan import Bounds, Candidate, ClusterPlan, quorum_of
 from roles.ranking import Nomination
 from roles.readiness import Evidence, K3sReading
-from roles.state import Effect, GenesisState, KeepVotes, SendTo, Slot
+from roles.state import NEVER, Effect, GenesisState, KeepVotes, SendTo, Slot
 from roles.voters import Voter
 
 CLAIM_PATIENCE_S = 30.0
@@ -91,8 +90,6 @@ STARTED_PATIENCE_S = 90.0
 TURN_S = 2.0
 """Before it proposes to end a plan, each voter waits this much longer than the one before it, and
 all of them for the initialiser. The turns of CLAIM are in `roles.ranking`."""
-
-NEVER = Instant(math.inf)
 
 
 class Genesis:
@@ -169,7 +166,7 @@ class Genesis:
             decision = self._log.read(record)
         except BadMessage:
             return []  # The ledger's policy refuses it, and attributes it to whoever sent it.
-        effects = self._learn(decision, math.inf, now)
+        effects = self._learn(decision, NEVER, now)
         self._log.is_published(decision)
         return effects + self._advance(now)
 
@@ -236,8 +233,7 @@ class Genesis:
             BadMessage: it is not the sender's own, not of this network, or not to be said.
         """
         message, voter = sealed.message, self._voter
-        if sender not in voter.present:
-            voter.hearing.heard(sender, now)
+        voter.heard(sender, now)
         if message.sender != sender:
             raise BadMessage(f"a message of {message.sender[-8:]}, not the sender's own")
         if message.network_id != self._log.network_id:
@@ -317,15 +313,7 @@ class Generation:
         self.log, self.memory, self.voter = log, log.memory, voter
         self.name, self.names = voter.name, voter.names
         self.acceptor = Acceptor(signer, self.memory)
-        self.proposer = Proposer(
-            signer,
-            network_id=log.network_id,
-            bounds=log.bounds,
-            acceptor=self.acceptor,
-            memory=self.memory,
-            rng=rng,
-            now=now,
-        )
+        self.proposer = Proposer(signer, log, rng=rng, now=now)
         self.evidence = Evidence(self._me)
         self.nomination = Nomination(
             self._me,
@@ -582,10 +570,8 @@ class Generation:
         """Open the ballot that is due: in the open slot, or to end all plans at once."""
         slot = self.log.open_slot if self._void_from > now else "done"
         assert slot is not None
-        return self._begin(slot, now) + self._propose(now)  # A quorum of one is complete already.
-
-    def _begin(self, slot: Slot, now: Instant) -> list[Effect]:
-        return self.proposer.begin(slot, now)
+        effects = self.proposer.begin(slot, now)
+        return effects + self._propose(now)  # A quorum of one is complete already.
 
     def go_on(self, now: Instant) -> list[Effect]:
         """Propose a value if that is allowed by now, or ask those again who did not answer."""
@@ -676,7 +662,7 @@ class Generation:
         if plan is None or self.log.void is not None:
             return NEVER  # Who follows a rival plan has to be able to agree.
         if slot == "started":
-            silent = self.voter.hearing.silent_since(plan.initialiser)
+            silent = self.voter.silent_since(plan.initialiser)
             patience = self._opened_at + STARTED_PATIENCE_S
             if silent is not None:
                 patience = max(self._opened_at + CLAIM_PATIENCE_S, silent + UNSEEN_S)
@@ -700,7 +686,7 @@ class Generation:
         failed = {
             seat.node
             for seat in plan.seats
-            if seat.node != self._me and self.voter.hearing.silent_since(seat.node) is not None
+            if seat.node != self._me and self.voter.silent_since(seat.node) is not None
         }
         if lease is not None and lease.released_at is not None:
             reason = "its initialiser gave it up"

@@ -37,7 +37,7 @@ from roles.paxos.messages import (
 )
 from roles.plan import ClusterPlan
 from roles.readiness import DOUBLINGS_MAX, Evidence, exits_max
-from roles.state import Effect, KeepVotes, LeaseState, SendTo
+from roles.state import LONG_AGO, NEVER, NO_LEASE, Effect, KeepVotes, LeaseState, SendTo
 from roles.voters import Voter
 
 RENEW_EVERY_S = 10.0
@@ -74,9 +74,6 @@ MEMBERS_DOWN_S = 85.0
 77.3 s the shortest that this may last (85 / 1.1); 10 s are for the fuse."""
 
 GRANT_MIN_S = 1.0
-
-NO_LEASE: Instant = Instant(0.0)
-LONG_AGO, NEVER = Instant(-math.inf), Instant(math.inf)
 
 
 class FormingLease:
@@ -455,7 +452,7 @@ class FormingLease:
 
     def _missing_members(self, began: Instant) -> list[tuple[Instant, str]]:
         """Return when members that are not heard are reason enough, and in which words."""
-        seats, silent_since = self._plan.seats, self._voter.hearing.silent_since
+        seats, silent_since = self._plan.seats, self._voter.silent_since
         others = [seat for seat in seats if seat.node != self._me]
         silent = {s.node: since for s in others if (since := silent_since(s.node)) is not None}
         spare = len(seats) - done_voters_min(len(seats))

@@ -11,7 +11,6 @@ its turn to the next, until it has new ones.
 
 from __future__ import annotations
 
-import math
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
@@ -20,7 +19,7 @@ from types import MappingProxyType
 
 from ledger import Instant, NodeId
 from roles.plan import SERVER_WISHES, Bounds, Candidate, ClusterPlan, Seat, vote_pace
-from roles.state import Wait
+from roles.state import NEVER, Wait
 
 SERVER_MEMORY_MIN_MIB = 1843
 """1.8 GiB: what machines sold with 2 GiB report, and what k3s asks of a server (docs.k3s.io)."""
@@ -158,9 +157,7 @@ def _shared_interface(members: Sequence[Candidate]) -> str:
 
 def largest_settings_group(ranked: Sequence[Candidate]) -> str | None:
     """Return the settings hash most of `ranked` have; of equals, that of the best-ranked one."""
-    sizes: dict[str, int] = {}
-    for candidate in ranked:
-        sizes[candidate.settings_hash] = sizes.get(candidate.settings_hash, 0) + 1
+    sizes = Counter(candidate.settings_hash for candidate in ranked)
     # `max` returns the first of equals, and a dict keeps the order of ranking.
     return max(sizes, key=lambda settings_hash: sizes[settings_hash], default=None)
 
@@ -362,7 +359,7 @@ class Nomination:
         self._generation = generation
         self._failed_before = failed_before
         self._quorum = bounds.quorum
-        self._here: tuple[Candidate, ...] = ()
+        self.here: tuple[Candidate, ...] = ()  # The voters that are here, sorted by id.
         self._settled_from: Instant | None = None
         self._enough_from: Instant | None = None
         self._place: int | None = None  # This node's rank among those that may hold a seat.
@@ -370,14 +367,9 @@ class Nomination:
         """What this node would propose, cluster id left at zero, or what it lacks."""
 
     @property
-    def here(self) -> tuple[Candidate, ...]:
-        """The voters that are here, this node included if it votes; sorted by node id."""
-        return self._here
-
-    @property
     def enough(self) -> bool:
         """Whether a quorum of voters is here."""
-        return len(self._here) >= self._quorum
+        return len(self.here) >= self._quorum
 
     def update(
         self,
@@ -400,22 +392,19 @@ class Nomination:
             spent: the CA hashes of abandoned plans.
         """
         self._quorum = quorum
-        before = [candidate.node for candidate in self._here]
-        self._here = tuple(
-            sorted(
-                (c for c in candidates if c.node in voters and _is_here(c.node, self._me, present)),
-                key=lambda c: c.node,
-            )
-        )
-        if self._settled_from is None or before != [c.node for c in self._here]:
+        before = [candidate.node for candidate in self.here]
+        voting = sorted((c for c in candidates if c.node in voters), key=lambda c: c.node)
+        here = {self._me, *present}
+        self.here = tuple(c for c in voting if c.node in here)
+        if self._settled_from is None or before != [c.node for c in self.here]:
             self._settled_from = now
         if not self.enough:
             self._enough_from = None
         elif self._enough_from is None:
             self._enough_from = now
-        exhausted = frozenset(c.node for c in self._here if c.ca_hash in spent)
+        exhausted = frozenset(c.node for c in self.here if c.ca_hash in spent)
         ranking = rank(
-            self._here,
+            self.here,
             control_plane=self._bounds.control_plane,
             vip=self._vip,
             failed_before=self._failed_before,
@@ -425,34 +414,30 @@ class Nomination:
         self._place = fresh.index(self._me) if self._me in fresh else None
         proposers = [self._me] if self._me in fresh else fresh[:1]
         plan = elect(
-            self._here,
+            self.here,
             control_plane=self._bounds.control_plane,
             generation=self._generation,
             cluster_id="0" * 32,
             vip=self._vip,
             failed_before=self._failed_before,
             had_turn=[node for first in proposers for node in eligible[: eligible.index(first)]],
-            away=[
-                c
-                for c in candidates
-                if c.node in voters and not _is_here(c.node, self._me, present)
-            ],
+            away=[c for c in voting if c.node not in here],
         )
         if isinstance(plan, ClusterPlan) and plan.initialiser in exhausted:
-            names = ", ".join(c.shown for c in self._here if c.node in exhausted)
+            names = ", ".join(c.shown for c in self.here if c.node in exhausted)
             plan = Wait(f"{names} to make new secrets: those it had were of an abandoned plan")
         self.plan = plan
 
     def turn(self) -> Instant:
         """Return when this node may propose a CLAIM; infinite as long as it must not."""
         if self._place is None or not self.enough or isinstance(self.plan, Wait):
-            return Instant(math.inf)
+            return NEVER
         assert self._settled_from is not None
         assert self._enough_from is not None
         later_s = self._place * TURN_S * vote_pace(self._quorum)
         if self._bounds.is_open:
             return Instant(self._settled_from + OPEN_SETTLE_S + later_s)
-        complete = len(self._here) >= self._bounds.nodes_max
+        complete = len(self.here) >= self._bounds.nodes_max
         settled = self._settled_from + (0.0 if complete else SETTLE_S)
         latest = self._enough_from + SETTLE_MAX_S
         return Instant(min(settled, latest) + later_s)
@@ -463,7 +448,3 @@ class Nomination:
         if isinstance(plan, Wait) or plan.initialiser != self._me or not self.enough:
             return None
         return replace(plan, cluster_id=f"{self._rng.getrandbits(128):032x}")
-
-
-def _is_here(node: NodeId, me: NodeId, present: Collection[NodeId]) -> bool:
-    return node == me or node in present

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import math
 from dataclasses import dataclass
 
 from ledger import Instant, NodeId
 from roles.paxos.messages import Done, done_voters_min
 from roles.plan import ClusterPlan
+from roles.state import LONG_AGO, NEVER
 
 DONE_TURN_S = 3.0
 """Each further seat leaves DONE this much longer to those before it; deciding takes under 1 s."""
@@ -64,14 +64,14 @@ class Evidence:
         self.joined: tuple[str, ...] = ()  # Node names of plan members that vote in etcd.
         self.members: tuple[NodeId, ...] = ()  # Plan members that etcd has, as was last read.
         self.done: Done | None = None  # What this node would propose.
-        self.due = Instant(math.inf)  # When it would.
+        self.due = NEVER  # When it would.
         self.reading = K3sReading()
         self._came: set[NodeId] = set()  # Plan members that etcd ever had in this life,
         self._voted: set[NodeId] = set()  # and that ever voted in it.
         self._exits = 0  # The most that were read.
         self._waits: set[str] = set()  # What k3s waited for while it started.
         self._steps: set[str] = set()  # All that the cluster was seen to do, each once.
-        self.moved_at = Instant(-math.inf)  # When the last of them was seen first.
+        self.moved_at = LONG_AGO  # When the last of them was seen first.
 
     def observe(self, plan: ClusterPlan | None, reading: K3sReading, now: Instant) -> None:
         """Take a new reading; it replaces the one before."""
@@ -110,7 +110,7 @@ class Evidence:
         place = next((p for p, seat in enumerate(seats) if seat.node == self._me), None)
         uid = reading.kube_system_uid if reading is not None else None
         if plan is None or place is None or not uid or not self._enough(plan, place):
-            self.done, self.due = None, Instant(math.inf)
+            self.done, self.due = None, NEVER
             return
         if self.done is None:
             self.due = Instant(now + place * DONE_TURN_S)

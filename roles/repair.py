@@ -16,13 +16,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
 
-import msgspec
+from msgspec.structs import replace
 
 from ledger import Instant, NodeId
 from roles.plan import Seat
 from roles.ranking import losses_borne
 from roles.repair_view import (
-    Charter,
     Failure,
     HandOver,
     Remove,
@@ -68,7 +67,7 @@ def _next_change(view: RepairView, now: Instant) -> RepairStep | Wait | None:
         return Wait(view.obstacle)
     if work is None:
         found = next(_begin(view, now))
-        return Write(_with(view.charter, work=found)) if isinstance(found, Work) else found
+        return Write(replace(view.charter, work=found)) if isinstance(found, Work) else found
     return next(_come(view, work, now) if work.comes else _go(view, work, now))
 
 
@@ -79,11 +78,11 @@ def _come(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | W
         yield Reseat((*view.seats, seat), work)
     if view.has_seat(seat) and member is not None and member.is_voter and seat.node in view.working:
         second = seat.node if len(view.seats) == 2 else ""
-        yield Write(_with(view.charter, work=None, second=second))
+        yield Write(replace(view.charter, work=None, second=second))
     if work.failed:
         yield from _go(view, work, now)
     if view.seated is not None and now - view.seated > JOIN_S:
-        yield Write(_with(view.charter, work=msgspec.structs.replace(work, failed=True)))
+        yield Write(replace(view.charter, work=replace(work, failed=True)))
     yield Wait(f"{seat.node_name} to become a voter in etcd")
 
 
@@ -94,7 +93,7 @@ def _go(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wai
         yield HandOver()
     if member is not None:
         if (work.is_dead and seat.node not in view.silent) or _is_called_back(view, work):
-            yield Write(_with(view.charter, work=None))
+            yield Write(replace(view.charter, work=None))
         was_missed = work.is_dead or work.why == BROKEN
         if was_missed and seat not in (*view.dead(now), *view.broken(now)):  # After an outage, say.
             yield Wait(f"{seat.node_name} to come back, or to stay away")
@@ -104,7 +103,7 @@ def _go(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wai
         yield Reseat(tuple(one for one in view.seats if one.node != seat.node), work)
     has_failed = work.failed or work.why == BROKEN
     new = (Failure(node=seat.node, at_ms=view.wall_ms),) if has_failed else ()
-    yield Write(_with(view.charter, work=None, failures=(*_failures(view), *new)))
+    yield Write(replace(view.charter, work=None, failures=(*_failures(view), *new)))
 
 
 def _is_called_back(view: RepairView, work: Work) -> bool:
@@ -139,7 +138,7 @@ def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait 
     back = {seat.node for seat in view.spares} & {*view.charter.given_up}
     if back:  # It was to run never again, and works: should it die, it is missed like any other.
         left = tuple(node for node in view.charter.given_up if node not in back)
-        yield Write(_with(view.charter, given_up=left))
+        yield Write(replace(view.charter, given_up=left))
     if view.address is not None and not view.restarts:
         yield from _unsteady(view, now)  # Each has to begin anew with the other address.
         yield view.address
@@ -328,10 +327,6 @@ def _candidates(view: RepairView) -> tuple[Seat, ...]:
 def _failed(view: RepairView) -> Counter[NodeId]:
     """Return how often each machine failed to become a server in the last day."""
     return Counter(one.node for one in _failures(view))
-
-
-def _with(charter: Charter, **changes: object) -> Charter:
-    return msgspec.structs.replace(charter, **changes)
 
 
 LATE_S = 3600.0

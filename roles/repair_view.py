@@ -11,13 +11,13 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from types import MappingProxyType
 from typing import TypeVar
 
 import msgspec
 
 from ledger import Instant, NodeId
 from roles.plan import Seat
+from roles.state import LONG_AGO
 
 
 class Work(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -165,15 +165,15 @@ class RepairView:
     charter: Charter
     seats: tuple[Seat, ...]
     members: tuple[Member, ...]
-    working: Mapping[NodeId, Instant] = field(default_factory=lambda: MappingProxyType({}))
-    silent: Mapping[NodeId, Instant] = field(default_factory=lambda: MappingProxyType({}))
-    failing: Mapping[NodeId, Instant] = field(default_factory=lambda: MappingProxyType({}))
-    outside: Mapping[NodeId, Instant] = field(default_factory=lambda: MappingProxyType({}))
+    working: Mapping[NodeId, Instant] = field(default_factory=dict)
+    silent: Mapping[NodeId, Instant] = field(default_factory=dict)
+    failing: Mapping[NodeId, Instant] = field(default_factory=dict)
+    outside: Mapping[NodeId, Instant] = field(default_factory=dict)
     spares: tuple[Seat, ...] = ()
-    fit: Mapping[NodeId, Instant] = field(default_factory=lambda: MappingProxyType({}))
+    fit: Mapping[NodeId, Instant] = field(default_factory=dict)
     strays: tuple[Seat, ...] = ()
     mislabelled: tuple[str, ...] = ()
-    restarts: Mapping[NodeId, str] = field(default_factory=lambda: MappingProxyType({}))
+    restarts: Mapping[NodeId, str] = field(default_factory=dict)
     urgent: Collection[NodeId] = ()
     address: Readdress | None = None
     short: Instant | None = None
@@ -363,7 +363,7 @@ class RepairWatch:
     def __init__(self, me: NodeId, patience: RepairPatience) -> None:
         self._me = me
         self._patience = patience
-        self._last = Instant(float("-inf"))
+        self._last = LONG_AGO
         self._since = _Since()
 
     def look(

@@ -75,6 +75,11 @@ class SeatsRecord(
         """The node that signs it."""
         return self.survivor
 
+    @property
+    def key(self) -> str:
+        """Its key in the ledger."""
+        return f"cluster/seats/{self.epoch}"
+
 
 class SeatsChange(
     msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
@@ -110,6 +115,11 @@ class SeatsChange(
     vip: _Words = ""
     settings_hash: _Words = ""
 
+    @property
+    def key(self) -> str:
+        """Its key in the ledger."""
+        return f"cluster/revision/{self.revision}"
+
 
 class _Signed(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
     body: bytes
@@ -138,16 +148,12 @@ class SignedChange:
     digest: bytes
 
 
-def sign_reset(signer: Signer, record: SeatsRecord) -> bytes:
-    """Return the value for `cluster/seats/<epoch>`."""
-    assert record.survivor == signer.node_id
-    return _sign(signer, _RESET_DOMAIN, record)
-
-
-def sign_change(signer: Signer, record: SeatsChange) -> bytes:
-    """Return the value for `cluster/revision/<revision>`."""
+def sign_seats(signer: Signer, record: SeatsRecord | SeatsChange) -> bytes:
+    """Return the ledger value for `record.key`."""
     assert record.signer == signer.node_id
-    return _sign(signer, _CHANGE_DOMAIN, record)
+    domain = _RESET_DOMAIN if isinstance(record, SeatsRecord) else _CHANGE_DOMAIN
+    body = msgspec.msgpack.encode(record)
+    return msgspec.msgpack.encode(_Signed(body, signer.sign(domain + body)))
 
 
 def read_reset(value: bytes, *, network_id: str) -> SignedReset:
@@ -176,21 +182,11 @@ def read_seats(key: str, value: bytes, *, network_id: str) -> SignedReset | Sign
     Raises:
         BadRecord: what is wrong with it, or that it belongs under another key.
     """
-    found: SignedReset | SignedChange
-    if key.startswith("cluster/seats/"):
-        found = read_reset(value, network_id=network_id)
-        belongs = f"cluster/seats/{found.record.epoch}"
-    else:
-        found = read_change(value, network_id=network_id)
-        belongs = f"cluster/revision/{found.record.revision}"
-    if key != belongs:
-        raise BadRecord(f"it belongs under {belongs}")
+    read = read_reset if key.startswith("cluster/seats/") else read_change
+    found = read(value, network_id=network_id)
+    if key != found.record.key:
+        raise BadRecord(f"it belongs under {found.record.key}")
     return found
-
-
-def _sign(signer: Signer, domain: bytes, record: SeatsRecord | SeatsChange) -> bytes:
-    body = msgspec.msgpack.encode(record)
-    return msgspec.msgpack.encode(_Signed(body, signer.sign(domain + body)))
 
 
 def _read(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Literal
@@ -10,6 +11,11 @@ import msgspec
 
 from ledger import Instant, NodeId, Reject
 from roles.plan import ClusterPlan
+
+LONG_AGO, NEVER = Instant(-math.inf), Instant(math.inf)
+
+NO_LEASE = Instant(0.0)
+"""As the end of a forming lease: k3s may not run at all."""
 
 Slot = Literal["claim", "started", "done"]
 

@@ -362,40 +362,6 @@ REMEMBERED_MAX = 4096
 """More nodes than a ledger holds: one that comes with key after key takes no memory."""
 
 
-class Hearing:
-    """Since when each node is not heard any more.
-
-    Args:
-        now: when this life began; a node that was never heard counts from there.
-    """
-
-    def __init__(self, now: Instant) -> None:
-        self._began = now
-        self._present: frozenset[NodeId] = frozenset()
-        self._left_at: dict[NodeId, Instant] = {}
-
-    def update(self, present: Collection[NodeId], now: Instant) -> None:
-        """Take the nodes that can be reached now."""
-        for node in sorted(self._present.difference(present)):
-            self._leaves(node, now)
-        self._present = frozenset(present)
-
-    def heard(self, node: NodeId, now: Instant) -> None:
-        """Take note of a message of a node."""
-        if node not in self._present:
-            self._leaves(node, now)
-
-    def _leaves(self, node: NodeId, now: Instant) -> None:
-        self._left_at.pop(node, None)
-        self._left_at[node] = now  # The newest comes last.
-        if len(self._left_at) > REMEMBERED_MAX:
-            del self._left_at[next(iter(self._left_at))]
-
-    def silent_since(self, node: NodeId) -> Instant | None:
-        """Return since when `node` is not heard, or None if it is there."""
-        return None if node in self._present else self._left_at.get(node, self._began)
-
-
 class Voter:
     """This node as a voter: which votes it counts, and whether it votes itself.
 
@@ -404,22 +370,16 @@ class Voter:
         now: when this life of the node began.
     """
 
-    def __init__(
-        self,
-        log: DecisionLog,
-        *,
-        may_vote: bool,
-        now: Instant,
-    ) -> None:
+    def __init__(self, log: DecisionLog, *, may_vote: bool, now: Instant) -> None:
         self._log, self._journal, self._bounds, self._me = log, log.journal, log.bounds, log.me
         self.may_vote = may_vote
         self.life_began = now
-        self.hearing = Hearing(now)
         self.reading = K3sReading()
         self.electorate = Electorate(voters=(), excluded={}, halt=None, quorum=log.bounds.quorum)
         self.candidates: tuple[Candidate, ...] = ()
         self.shown: dict[NodeId, str] = {}  # What people call the candidates.
         self.present: frozenset[NodeId] = frozenset()
+        self._left_at: dict[NodeId, Instant] = {}  # When each absent node was last heard.
         self._looks = 0
         self._here_since: dict[NodeId, int] = {}  # The first look at which each was here.
         self._said: dict[NodeId, Candidate] = {}  # With all that each ever named.
@@ -431,13 +391,28 @@ class Voter:
         view = tuple(self._as_ever(c) for c in sorted(candidates, key=lambda c: c.node)), present
         if view == (self.candidates, self.present):
             return False
+        left = self.present - present
         self.candidates, self.present = view
+        for node in sorted(left):
+            self.heard(node, now)
         self.shown = {candidate.node: candidate.shown for candidate in self.candidates}
-        self.hearing.update(present, now)
         self._looks += 1
         kept = present | (self._here_since.keys() & self.shown.keys())
         self._here_since = {node: self._here_since.get(node, self._looks) for node in kept}
         return True
+
+    def heard(self, node: NodeId, now: Instant) -> None:
+        """Note a sign of life from a node; one that is present needs none."""
+        if node in self.present:
+            return
+        self._left_at.pop(node, None)
+        self._left_at[node] = now  # The newest comes last.
+        if len(self._left_at) > REMEMBERED_MAX:
+            del self._left_at[next(iter(self._left_at))]
+
+    def silent_since(self, node: NodeId) -> Instant | None:
+        """Return when a node was last heard, at the earliest `life_began`; None if it is here."""
+        return None if node in self.present else self._left_at.get(node, self.life_began)
 
     def _as_ever(self, candidate: Candidate) -> Candidate:
         """Return a candidate with all that it ever named, as long as this node lives.

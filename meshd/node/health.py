@@ -17,7 +17,7 @@ from meshd.node.former_selves import node_name_of, removal_of, successor_of
 from meshd.node.repair import was_taken_out
 from meshd.node.waiting import closed_items
 from meshd.schema import Facts
-from roles import SERVER_WISHES, ClusterPlan, Finding, GenesisState
+from roles import LONG_AGO, SERVER_WISHES, ClusterPlan, Finding, GenesisState
 
 NEW_MACHINE_ID = (
     "`rm -f /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup; reboot`"
@@ -338,7 +338,7 @@ class Lateness:
 
     def __init__(self, now: Instant) -> None:
         self.deadline = Instant(now + LOOK_EVERY_S)
-        self._began = self._last = Instant(float("-inf"))  # The first and the last of the late.
+        self._began = self._last = LONG_AGO  # The first and the last of the late.
         self._now = now
 
     def note_turn(self, due: Instant, now: Instant) -> None:

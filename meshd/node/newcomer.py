@@ -14,9 +14,7 @@ from ledger import Entry, Instant, NodeId
 from meshd.node.directory import Directory, Known
 from meshd.node.history import EVENT_TOLD_S
 from meshd.node.orders import Standing
-from roles import Bounds, ClusterPlan, Finding, GenesisState, ProvenClusters, Wait
-
-NEVER = Instant(float("inf"))
+from roles import NEVER, Bounds, ClusterPlan, Finding, GenesisState, ProvenClusters, Wait
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -19,7 +19,7 @@ from meshd.events import Belonging, ClusterOrder, Retire
 from meshd.k3s_flags import shared_part
 from meshd.k3s_versions import minor_of
 from meshd.node.directory import Directory, Known
-from roles import ClusterPlan, GenesisState, RoleWish, Seat
+from roles import NO_LEASE, ClusterPlan, GenesisState, RoleWish, Seat
 from roles.seats import Succession
 
 
@@ -103,7 +103,6 @@ class Standing:
         )
 
 
-NO_LEASE = Instant(0.0)
 NOTHING = ClusterOrder(seat="none", plan=None, formed=False)
 
 

@@ -22,7 +22,7 @@ from meshd.node.directory import Directory, Known
 from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing, is_refused, is_resetting
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
-from roles import ClusterPlan, Finding, Ranking, Seat, Wait
+from roles import LONG_AGO, ClusterPlan, Finding, Ranking, Seat, Wait
 from roles.ranking import losses_borne, rank_spares
 from roles.repair import next_step
 from roles.repair_view import (
@@ -44,7 +44,7 @@ from roles.repair_view import (
     Write,
 )
 from roles.roll import of_roll
-from roles.seats import BadRecord, SeatsChange, origin_of, read_change, sign_change
+from roles.seats import BadRecord, SeatsChange, origin_of, read_change, sign_seats
 
 
 def carer_of(directory: Directory, servers: Collection[NodeId]) -> Known | None:
@@ -174,7 +174,7 @@ class Care:
         self.patience = RepairPatience(repair_after_s=repair_after_s)
         self._watch = RepairWatch(signer.node_id, self.patience)
         self._told: Outlook | None = None  # As of the last look.
-        self._looked_at = self._waits_since = Instant(float("-inf"))
+        self._looked_at = self._waits_since = LONG_AGO
 
     def waits_for(self, now: float) -> str | None:
         """Return what is waited for, "" for nothing; None: another server has the Lease."""
@@ -297,7 +297,7 @@ class Care:
             record = msgspec.structs.replace(record, seats=step.seats, why=work.why, by=work.by)
         else:
             record = msgspec.structs.replace(record, vip=step.vip, settings_hash=step.settings_hash)
-        return f"cluster/revision/{record.revision}", sign_change(self._signer, record)
+        return record.key, sign_seats(self._signer, record)
 
 
 def ready_spares(directory: Directory, plan: ClusterPlan) -> list[Seat]:

@@ -28,7 +28,7 @@ from roles.seats import (
     follow,
     moved_seats,
     origin_of,
-    sign_reset,
+    sign_seats,
 )
 
 
@@ -361,7 +361,7 @@ def reset_entry(signer: Signer, network_id: str, done: Reset) -> tuple[str, byte
         ended=done.ended,
         snapshot=done.snapshot.rpartition("/")[2][-SNAPSHOT_NAME_MAX:],
     )
-    return f"cluster/seats/{done.epoch}", sign_reset(signer, record)
+    return record.key, sign_seats(signer, record)
 
 
 def stand(
@@ -391,7 +391,7 @@ def reset_notes(
             kind="cluster_reset",
             text=reset_text(directory, reset.record),
             nodes=(*(seat.node for seat in reset.record.seats), *reset.record.dead),
-            key=f"cluster/seats/{reset.record.epoch}",
+            key=reset.record.key,
         )
         for reset in after.chain
         if reset.digest not in known

@@ -15,7 +15,7 @@ from meshd.events import AdminAccess, Seal, SecretSealed
 from meshd.node.directory import Directory
 from meshd.node.orders import SERVER_SECRETS, WORKER_SECRETS, Standing, seat_in
 from meshd.schema import ADMIN_KUBECONFIG, CLOCK_MIN_MS
-from roles import VOTES_MAX, ClusterPlan, Finding, is_willing
+from roles import NEVER, VOTES_MAX, ClusterPlan, Finding, is_willing
 from roles.limits import TOKEN, Given, Limits, limits_in
 
 NAMED_MAX = 64
@@ -100,7 +100,7 @@ class Seals:
         self._asked: dict[Wanted, Instant] = {}
         self._noticed: dict[Wanted, Instant] = {}
         self._no_room: set[Wanted] = set()  # What the ledger did not take.
-        self.deadline = Instant(float("inf"))
+        self.deadline = NEVER
 
     def due(
         self,
@@ -141,7 +141,7 @@ class Seals:
         self._asked = {one: at for one, at in self._asked.items() if one in needs}
         self._noticed = {one: self._noticed.get(one, now) for one in needs}
         self._no_room.intersection_update(needs)
-        self.deadline = Instant(float("inf"))
+        self.deadline = NEVER
         due = []
         for (recipient, name), (key, wait_s) in needs.items():
             at = Instant(self._noticed[recipient, name] + wait_s)

@@ -29,9 +29,9 @@ from meshd.firewall import (
     to_keep,
 )
 from meshd.node.directory import ALL_LINKED_UP_TO, Directory, Known
-from meshd.node.orders import NO_LEASE, SERVER_SECRETS, WORKER_SECRETS, Standing, seat_in
+from meshd.node.orders import SERVER_SECRETS, WORKER_SECRETS, Standing, seat_in
 from meshd.schema import RELAYS_MAX, Answer
-from roles import ClusterPlan, Finding, GenesisState, RoleWish, Wait
+from roles import NO_LEASE, ClusterPlan, Finding, GenesisState, RoleWish, Wait
 
 _BY_KEY = {one.key: one for one in OPENINGS}
 _MEANINGS: dict[Answer, str] = {

@@ -21,7 +21,7 @@ from meshd.node.directory import ALL_LINKED_UP_TO, Directory, Known
 from meshd.node.publish import current_links
 from meshd.node.waiting import servers_out_of_reach
 from meshd.schema import RELAYS_MAX, PathKind, Way
-from roles import ClusterPlan, Finding
+from roles import NEVER, ClusterPlan, Finding
 
 TRIES = 64
 """After so many taken addresses the range is nearly full, and the next free one does."""
@@ -413,7 +413,7 @@ class WayFinder:
         self._wishes = wishes
         self._links: LinkMap = {}
         self._version = 0
-        self.deadline = Instant(float("inf"))
+        self.deadline = NEVER
 
     @property
     def health(self) -> Iterator[Finding]:
@@ -441,7 +441,7 @@ class WayFinder:
         """Yield how to reach each peer to which other ways lead than before."""
         if now < self.deadline:
             return
-        self.deadline = Instant(float("inf"))
+        self.deadline = NEVER
         links = links_of(self._directory)
         if links == self._links:
             return

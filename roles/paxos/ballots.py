@@ -13,7 +13,6 @@ repaired by asking those again that did not answer.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field, replace
 from random import Random
@@ -23,6 +22,7 @@ import msgspec
 
 from ledger import Instant, NodeId, Signer
 from roles.paxos.journal import Memory, Row, ballot_of, row_of
+from roles.paxos.log import DecisionLog
 from roles.paxos.messages import (
     ROUND_MAX,
     Accept,
@@ -39,8 +39,8 @@ from roles.paxos.messages import (
     without_value,
     write_record,
 )
-from roles.plan import Bounds, VoteLimits, vote_pace
-from roles.state import Effect, KeepVotes, SendTo, Slot
+from roles.plan import VoteLimits, vote_pace
+from roles.state import NEVER, Effect, KeepVotes, SendTo, Slot
 
 RESEND_AFTER_S = 1.0
 """Guess: several round trips of any path that can carry etcd; doubled up to the next figure."""
@@ -98,9 +98,7 @@ class Acceptor:
         if floor is not None and ask.ballot < floor:
             return self.refuse(ask, promised=floor, open_slot=ask.slot)
         vote = memory.accepted.get(ask.slot)
-        accepted: tuple[Ballot, bytes] | None = None
-        if vote is not None:
-            accepted = (ballot_of(vote), hash_of(vote.value))
+        accepted = (ballot_of(vote), hash_of(vote.value)) if vote is not None else None
         value = vote.value if vote is not None else b""
         promise = self._write(Promise, ask, value, accepted=accepted)
         is_new = memory.promised.get(ask.slot) != ask.ballot
@@ -219,27 +217,13 @@ class Poll:
 class Proposer:
     """At most one ballot at a time, for the slot and the value that it is told."""
 
-    def __init__(
-        self,
-        signer: Signer,
-        *,
-        network_id: str,
-        bounds: Bounds,
-        acceptor: Acceptor,
-        memory: Memory,
-        rng: Random,
-        now: Instant,
-    ) -> None:
-        self._signer = signer
-        self._network_id = network_id
-        self._bounds = bounds
-        self._acceptor = acceptor
-        self._memory = memory
-        self._rng = rng
+    def __init__(self, signer: Signer, log: DecisionLog, *, rng: Random, now: Instant) -> None:
+        self._signer, self._log, self._memory, self._rng = signer, log, log.memory, rng
+        self._acceptor = Acceptor(signer, log.memory)
         self._failures = 0
-        self._round_seen = memory.own_round
-        self.rounds = Rounds(memory.highest_round, now)
-        self.quorum = bounds.quorum
+        self._round_seen = log.memory.own_round
+        self.rounds = Rounds(log.memory.highest_round, now)
+        self.quorum = log.bounds.quorum
         self.poll: Poll | None = None
         self.not_before = now
         self.voters: tuple[NodeId, ...] = ()
@@ -263,7 +247,7 @@ class Proposer:
         floor = self._memory.floor(slot)
         seen = max(self._round_seen, self._memory.own_round, floor.round if floor else 0)
         if seen >= ROUND_MAX:
-            self.not_before = Instant(math.inf)  # Only a malicious member's ballots lead here.
+            self.not_before = NEVER  # Only a malicious member's ballots lead here.
             return []
         ballot = Ballot(seen + 1, self._signer.node_id)
         ask = self._write(Prepare, slot, ballot)
@@ -386,7 +370,7 @@ class Proposer:
     @property
     def deadline(self) -> Instant:
         """When to ask again; infinite if no ballot is under way."""
-        return self.poll.resend_at if self.poll is not None else Instant(math.inf)
+        return self.poll.resend_at if self.poll is not None else NEVER
 
     def ask_again(self, now: Instant) -> list[Effect]:
         """Ask those again that did not answer, if it is time."""
@@ -425,8 +409,8 @@ class Proposer:
     ) -> Authentic:
         """Return a message of that kind, signed."""
         message = kind(
-            network_id=self._network_id,
-            limits=self._bounds.signed_with(self.quorum),
+            network_id=self._log.network_id,
+            limits=self._log.bounds.signed_with(self.quorum),
             generation=self._memory.generation,
             slot=slot,
             ballot=ballot,
@@ -485,7 +469,7 @@ class Rounds:
     @property
     def deadline(self) -> Instant:
         """When somebody is heard again; infinite if everybody is."""
-        return min(self.shut_out.values(), default=Instant(math.inf))
+        return min(self.shut_out.values(), default=NEVER)
 
     def tick(self, now: Instant) -> None:
         """Hear those again for which that time is over."""

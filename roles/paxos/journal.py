@@ -187,10 +187,14 @@ class Journal:
         return self.of(newest + 1 if over else newest)
 
     @property
+    def decisions(self) -> list[Decision]:
+        """The decisions of all generations, in no particular order."""
+        return [one for memory in self.memories.values() for one in memory.decided.values()]
+
+    @property
     def followed(self) -> set[VoteLimits]:
         """The bounds of those who decided what this node follows; never more than one."""
-        memories = self.memories.values()
-        return {d.limits for memory in memories for d in memory.decided.values()}
+        return {decision.limits for decision in self.decisions}
 
     @property
     def gap(self) -> str | None:

@@ -6,7 +6,6 @@ generation is never left for another: what says otherwise is kept as a conflict,
 
 from __future__ import annotations
 
-import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Iterable
 
@@ -35,12 +34,13 @@ from roles.paxos.messages import (
     decode_value,
     equivocation_of,
     hash_of,
+    in_order,
     read_record,
     root_of,
     without_value,
 )
 from roles.plan import Bounds, ClusterPlan
-from roles.state import SLOTS, Effect, KeepVotes, PublishDecision, SendTo, Slot
+from roles.state import NEVER, Effect, KeepVotes, PublishDecision, SendTo, Slot
 
 PUBLISH_AFTER_S = 3.0
 """A decision that the ledger does not show after this time is put there by whoever knows it."""
@@ -74,11 +74,8 @@ class DecisionLog:
         self.network_id = network_id
         self.bounds = bounds
         self._seen: OrderedDict[Subject, Authentic] = OrderedDict()  # Who signed what.
-        self._publish_at: dict[Place, Instant] = {
-            decision.place: Instant(now + PUBLISH_AFTER_S)
-            for memory in journal.memories.values()
-            for decision in memory.decided.values()
-        }
+        soon = Instant(now + PUBLISH_AFTER_S)
+        self._publish_at = {decision.place: soon for decision in journal.decisions}
         self._take_up()
         self.conflicts: dict[Place, Decision] = {}
         self.voters: tuple[NodeId, ...] = ()  # Who is shown proofs of equivocation.
@@ -115,10 +112,6 @@ class DecisionLog:
     def open_slot(self) -> Slot | None:
         """The slot to be decided next, or None if the log is closed."""
         return self.memory.open_slot
-
-    def decides(self, slot: Slot) -> bool:
-        """Whether the slot is decided in the current generation; what contradicts it is not."""
-        return slot in self.memory.decided
 
     @property
     def claim_hash(self) -> bytes | None:
@@ -161,7 +154,7 @@ class DecisionLog:
     @property
     def publish_due(self) -> Instant:
         """When `publish` has something to do; infinite if never."""
-        return min(self._publish_at.values(), default=Instant(math.inf))
+        return min(self._publish_at.values(), default=NEVER)
 
     def read(self, record: bytes) -> Decision:
         """Verify a record of this log.
@@ -230,7 +223,7 @@ class DecisionLog:
         ]
         for one in fit:
             del self.conflicts[one.place]
-        return sorted(fit, key=lambda one: (one.generation, SLOTS.index(one.slot)))
+        return sorted(fit, key=lambda one: in_order(one.place))
 
     def _settle_conflicts(self, generation: int) -> None:
         before, self.conflicts = self.conflicts, {}
@@ -274,8 +267,7 @@ class DecisionLog:
             return False  # There any number may vote.
         if self.me in self.voters and set(self.voters).issuperset(decision.signers):
             return False  # Of them there are fewer than 2q; what is known may be made up.
-        memories = self.journal.memories.values()
-        known = {node for memory in memories for d in memory.decided.values() for node in d.signers}
+        known = {node for one in self.journal.decisions for node in one.signers}
         known -= self.left_out  # They voted, and others take their place.
         if known and self.journal.has_voted:
             known.add(self.me)
@@ -335,24 +327,16 @@ class DecisionLog:
 
     def tell_since(self, node: NodeId, place: Place) -> list[Effect]:
         """Send all that is known from this place of the log on."""
-        order = sorted(
-            (decision.generation, SLOTS.index(decision.slot), decision.record)
-            for generation, memory in self.journal.memories.items()
-            if generation >= place[0]
-            for decision in memory.decided.values()
-        )
-        since = (place[0], SLOTS.index(place[1]))
-        return [SendTo(node, record) for *at, record in order if tuple(at) >= since]
+        since = [one for one in self.journal.decisions if in_order(one.place) >= in_order(place)]
+        since.sort(key=lambda one: in_order(one.place))
+        return [SendTo(node, one.record) for one in since]
 
     def publish(self, now: Instant) -> list[Effect]:
         """Put decisions into the ledger that it was not seen to hold in time."""
-        due = sorted(
-            (place for place, at in self._publish_at.items() if at <= now),
-            key=lambda place: (place[0], SLOTS.index(place[1])),
-        )
+        due = sorted((place for place, at in self._publish_at.items() if at <= now), key=in_order)
         effects: list[Effect] = []
         for generation, slot in due:
-            self._publish_at[generation, slot] = Instant(math.inf)
+            self._publish_at[generation, slot] = NEVER
             decision = self.journal.of(generation).decided[slot]
             effects.append(PublishDecision(decision.key, decision.record))
         return effects
@@ -361,7 +345,7 @@ class DecisionLog:
         """Take note that the ledger holds this decision."""
         known = self.journal.look_up(decision.generation).decided.get(decision.slot)
         if known is not None and known.raw_value == decision.raw_value:
-            self._publish_at[decision.place] = Instant(math.inf)
+            self._publish_at[decision.place] = NEVER
 
     def _look_for_forgotten_vote(self, decision: Decision) -> list[Effect]:
         """Stop voting if a decision holds a vote of this node that its journal does not know.

@@ -387,7 +387,7 @@ class Decision:
     @property
     def key(self) -> str:
         """The ledger key that the record belongs under."""
-        return record_key(self.generation, self.slot)
+        return f"genesis/{self.generation}/{self.slot}"
 
 
 def root_of(claim: Decision) -> bytes:
@@ -399,9 +399,9 @@ Place = tuple[int, Slot]
 """(generation, slot)."""
 
 
-def record_key(generation: int, slot: Slot) -> str:
-    """Return `genesis/<generation>/<slot>`."""
-    return f"genesis/{generation}/{slot}"
+def in_order(place: Place) -> tuple[int, int]:
+    """Return a key that sorts places as the log does."""
+    return place[0], SLOTS.index(place[1])
 
 
 def encode_value(value: Value) -> bytes:

@@ -24,7 +24,7 @@ from meshd.node import Node
 from meshd.picture import build_picture, decisions
 from meshd.status import build_status, ledger_rows
 from roles import Bounds, ClusterPlan
-from roles.seats import SeatsChange, origin_of, sign_change
+from roles.seats import SeatsChange, origin_of, sign_seats
 from simulations.model.machine import NETWORK_ID, boot_of, signer_of
 from simulations.model.runs import MESHD, start_node
 from simulations.model.scenario import calm
@@ -82,7 +82,7 @@ def _seat_given_up(plan: ClusterPlan) -> bytes:
         by="meshd",
         at_ms=0,
     )
-    value = sign_change(signer, record)
+    value = sign_seats(signer, record)
     fields = [NETWORK_ID, signer.public_key, "cluster/revision/1", 1, 0, value, bytes(64)]
     return b"\x01" + msgspec.msgpack.encode([PUSH, [msgspec.msgpack.encode(fields)]])
 

@@ -39,7 +39,7 @@ from roles.paxos.messages import (
     decode_value,
 )
 from roles.readiness import Evidence
-from roles.state import Effect, KeepVotes, Slot
+from roles.state import Effect, KeepVotes
 from roles.voters import Voter
 from simulations.model import holder as _holder
 from simulations.model import world as _world
@@ -162,9 +162,10 @@ def _intend_unkept(self: Proposer, claim: Ballot, claim_hash: bytes) -> list[Eff
     return []
 
 
-def _intend_too_early(self: Generation, slot: Slot, now: Instant) -> list[Effect]:
+def _intend_too_early(self: Generation, now: Instant) -> list[Effect]:
     """The initialiser means to start before it asked whether others voted for that already."""
-    return [*self._intend(slot), *_honest_begin(self, slot, now)]
+    slot = self.log.open_slot if self._void_from > now else "done"
+    return [*self._intend(slot), *_honest_open_ballot(self, now)]
 
 
 def _one_vote_short(self: Proposer) -> bool:
@@ -212,7 +213,7 @@ _honest_current = Journal.current
 _honest_weigh = Evidence.weigh
 _honest_give_up = FormingLease._give_up
 _honest_intend = Proposer.intend
-_honest_begin = Generation._begin
+_honest_open_ballot = Generation.open_ballot
 _honest_read_record = _records.read_record
 _honest_say_down = FormingLease._say_down
 _honest_has_won = Proposer.has_won
@@ -289,7 +290,7 @@ BROKEN = {
             _without("down-unkept", (FormingLease, "_say_down", _down_unkept)),
             _without("give-up-unkept", (FormingLease, "_give_up", _give_up_unkept)),
             _without("intent-unkept", (Proposer, "intend", _intend_unkept)),
-            _without("intends-too-early", (Generation, "_begin", _intend_too_early)),
+            _without("intends-too-early", (Generation, "open_ballot", _intend_too_early)),
             _without(
                 "one-vote-short",
                 (Proposer, "has_won", property(_one_vote_short)),

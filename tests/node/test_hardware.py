@@ -9,7 +9,8 @@ from ledger import Signer
 from meshd.node import Directory, marks_of
 from meshd.node.ingest import EntriesRead
 from meshd.schema import Facts
-from roles import Electorate, electorate
+from roles import electorate
+from roles.voters import Electorate
 from tests.node.people import BOUNDS, IDS, entry, facts
 
 OWN, OTHER = (Signer(Ed25519PrivateKey.from_private_bytes(bytes([n]) * 32)) for n in (90, 91))

@@ -10,7 +10,7 @@ import pytest
 from meshd.errors import MeshdError
 from meshd.node import Directory, propose_reset
 from meshd.node.orders import Standing, order_for
-from roles.seats import SeatsRecord, follow, read_reset, sign_reset
+from roles.seats import SeatsRecord, follow, read_reset, sign_seats
 from tests.node import people
 from tests.node.test_resets import FORMED, NETWORK, PLAN, TOKENS, network
 
@@ -57,7 +57,7 @@ def after(me: int, survivor: int, *alive: int) -> Standing:
         by="anna",
         at_ms=1,
     )
-    reset = read_reset(sign_reset(people.SIGNERS[survivor], record), network_id=NETWORK)
+    reset = read_reset(sign_seats(people.SIGNERS[survivor], record), network_id=NETWORK)
     found = follow(PLAN, {reset.digest: reset}, held=b"", me=people.IDS[me])
     return replace(FORMED, plan=found.plan, succession=found)
 

@@ -27,7 +27,7 @@ from roles.seats import (
     origin_of,
     read_change,
     read_reset,
-    sign_change,
+    sign_seats,
 )
 from tests.node import people
 
@@ -103,7 +103,7 @@ def seats_change(signer: int, *seats: Seat) -> SignedChange:
         by="anna",
         at_ms=signer,
     )
-    return read_change(sign_change(people.SIGNERS[signer], record), network_id=NETWORK)
+    return read_change(sign_seats(people.SIGNERS[signer], record), network_id=NETWORK)
 
 
 def after_records(me: int, records: Records) -> Standing:

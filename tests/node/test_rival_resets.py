@@ -11,7 +11,7 @@ from meshd.errors import MeshdError
 from meshd.node import propose_reset
 from meshd.node.orders import Standing, order_for
 from meshd.node.resets import reset_health
-from roles.seats import Succession, follow, judge, read_reset, sign_reset
+from roles.seats import Succession, follow, judge, read_reset, sign_seats
 from tests.node import people
 from tests.node.test_resets import (
     FORMED,
@@ -93,7 +93,7 @@ def test_a_rival_at_another_address_can_be_named_and_heard() -> None:
     mine, other = done(1, 2, standing=wide), done(2, standing=wide)
     (seat,) = other.record.seats
     moved = msgspec.structs.replace(other.record, seats=(replace(seat, node_ip="10.1.0.2"),))
-    elsewhere = read_reset(sign_reset(people.SIGNERS[2], moved), network_id=NETWORK)
+    elsewhere = read_reset(sign_seats(people.SIGNERS[2], moved), network_id=NETWORK)
     known = {one.digest: one for one in (mine, elsewhere)}
     found = follow(people.plan(0, 1, 2, 3, 4), known, held=b"", me=people.IDS[1])
     standing = replace(wide, plan=found.plan, succession=found)

@@ -15,9 +15,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ledger import NodeId
-from roles import Bounds, Candidate, ClusterPlan, RoleWish, Wait, elect, rank
+from roles import Bounds, Candidate, ClusterPlan, RoleWish, Wait, rank
 from roles.paxos.messages import Claim, decode_value, encode_value
-from roles.ranking import NOBODY, SERVER_MEMORY_MIN_MIB, rank_spares
+from roles.ranking import NOBODY, SERVER_MEMORY_MIN_MIB, elect, rank_spares
 from tests.roles.world import candidate_of, signer_of
 
 BOUNDS = Bounds.bounded(control_plane=3, nodes_max=9)

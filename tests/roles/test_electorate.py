@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from roles import Bounds, Candidate, Electorate, electorate
-from roles.voters import forerunners, is_willing, machines
+from roles import Bounds, Candidate, electorate
+from roles.voters import Electorate, forerunners, is_willing, machines
 from tests.roles.world import candidate_of, signer_of
 
 BOUNDS = Bounds.bounded(control_plane=1, nodes_max=3)

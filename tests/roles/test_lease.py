@@ -6,8 +6,10 @@ import pytest
 
 from ledger import Instant, NodeId
 from roles import Bounds, K3sReading
+from roles.paxos.journal import Journal
+from roles.paxos.log import DecisionLog
 from roles.paxos.messages import Released, Renewed
-from roles.voters import REMEMBERED_MAX, Hearing
+from roles.voters import REMEMBERED_MAX, Voter
 from tests.roles.leases import (
     ALL_OF_THREE,
     is_of,
@@ -236,7 +238,10 @@ def test_a_member_that_said_its_k3s_is_down_keeps_to_it_after_a_restart() -> Non
 
 
 def test_it_is_remembered_of_some_thousand_nodes_when_they_were_heard() -> None:
-    hearing, nodes = Hearing(Instant(0.0)), [NodeId(f"n{n}") for n in range(REMEMBERED_MAX + 1)]
+    bounds, began = Bounds.bounded(control_plane=1), Instant(0.0)
+    log = DecisionLog(NodeId("me"), Journal(), network_id="oak", bounds=bounds, now=began)
+    hearing = Voter(log, may_vote=True, now=began)
+    nodes = [NodeId(f"n{n}") for n in range(REMEMBERED_MAX + 1)]
     for at, node in enumerate(nodes, start=1):
         hearing.heard(node, Instant(at))
     assert [hearing.silent_since(node) for node in nodes[:2]] == [0.0, 2.0]

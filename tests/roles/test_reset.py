@@ -18,7 +18,7 @@ from roles.seats import (
     judge,
     origin_of,
     read_reset,
-    sign_reset,
+    sign_seats,
 )
 from tests.node import people
 
@@ -51,7 +51,7 @@ def reset(
         at_ms=1_795_715_760_000,
         ended=tuple(one.digest for one in ends),
     )
-    return read_reset(sign_reset(people.SIGNERS[survivor], record), network_id=NETWORK)
+    return read_reset(sign_seats(people.SIGNERS[survivor], record), network_id=NETWORK)
 
 
 def stranger(number: int) -> Seat:
@@ -105,7 +105,7 @@ def test_a_seat_may_have_another_address_from_an_epoch_on() -> None:
     moved = msgspec.structs.replace(
         reset(2, 4, after=first).record, seats=(replace(seat, node_ip="10.0.9.1"), other)
     )
-    second = read_reset(sign_reset(people.SIGNERS[2], moved), network_id=NETWORK)
+    second = read_reset(sign_seats(people.SIGNERS[2], moved), network_id=NETWORK)
     third = reset(2, 4, after=second)
     assert verdict(second, first) == (True, "")
     for chain, epoch in (((first,), 0), ((first, second), 2), ((first, second, third), 2)):
@@ -123,7 +123,7 @@ def test_a_seat_that_was_given_up_resets_nothing_afterwards() -> None:
 
 
 def test_only_the_survivors_own_signature_counts() -> None:
-    value = sign_reset(people.SIGNERS[2], reset(2).record)
+    value = sign_seats(people.SIGNERS[2], reset(2).record)
     with pytest.raises(BadRecord, match="of network oak-1, not elm-1"):
         read_reset(value, network_id="elm-1")
     body, signature = msgspec.msgpack.decode(value)
@@ -233,7 +233,7 @@ def test_who_followed_another_chain_is_told_of_addresses_anew() -> None:
     first = reset(2, 4)
     seats = tuple(replace(s, node_ip=f"10.0.9.{n}") for n, s in enumerate(first.record.seats))
     moved = msgspec.structs.replace(first.record, seats=seats)
-    mine = read_reset(sign_reset(people.SIGNERS[2], moved), network_id=NETWORK)
+    mine = read_reset(sign_seats(people.SIGNERS[2], moved), network_id=NETWORK)
     other = reset(4)
     decided = reset(2, after=mine, ends=(other,))
     plain = reset(2, after=first, ends=(other,))

@@ -18,7 +18,7 @@ from roles.seats import (
     judge,
     origin_of,
     read_change,
-    sign_change,
+    sign_seats,
 )
 from tests.node import people
 from tests.roles.test_reset import NETWORK, PLAN, reset, stranger
@@ -45,7 +45,7 @@ def change(
         by="meshd",
         at_ms=1_795_715_760_000,
     )
-    return read_change(sign_change(people.SIGNERS[signer], record), network_id=NETWORK)
+    return read_change(sign_seats(people.SIGNERS[signer], record), network_id=NETWORK)
 
 
 OUT = change(0, *PLAN.seats[:4])
@@ -102,7 +102,7 @@ def test_a_change_of_the_virtual_address_changes_no_seat() -> None:
     def moved(vip: str, *seats: Seat, after: SignedChange | None = None) -> SignedChange:
         record = change(0, *seats, after=after).record
         changed = msgspec.structs.replace(record, vip=vip, settings_hash="aa")
-        return read_change(sign_change(people.SIGNERS[0], changed), network_id=NETWORK)
+        return read_change(sign_seats(people.SIGNERS[0], changed), network_id=NETWORK)
 
     new = moved("10.0.0.99", *PLAN.seats)
     assert judge(new.record, (PLAN,), {}) == (True, "")
@@ -122,7 +122,7 @@ def test_what_is_not_signed_by_whom_it_names_is_no_record() -> None:
     with pytest.raises(BadRecord, match="did not sign"):
         read_change(msgspec.msgpack.encode([body, bytes(64)]), network_id=NETWORK)
     with pytest.raises(BadRecord, match="of network"):
-        read_change(sign_change(people.SIGNERS[0], OUT.record), network_id="other")
+        read_change(sign_seats(people.SIGNERS[0], OUT.record), network_id="other")
 
 
 def test_two_changes_that_follow_one_record_hold_neither_in_any_order() -> None:
