@@ -152,7 +152,9 @@ _COMPARED_MAX = 4
 """So many neighbours are asked. A node has few others, except while it votes."""
 
 _COMPARED_AGAIN_S = 3.0
-"""While there is always news, roots always differ; and then comparing costs more. A guess."""
+_COMPARED_AGAIN_PER_AUTHOR_S = 0.3
+"""While there is always news, roots always differ; and a comparison costs more the more authors
+there are. Guesses."""
 
 _GREETING_S = 2.0  # Longer than a round trip, shorter than the patience of people.
 _PULL_QUIET_MAX_S = 3.0
@@ -301,9 +303,11 @@ class Sync:
     def compare_soon(self, peers: Iterable[NodeId], now: Instant) -> None:
         """There is news, which these neighbours should get from others: see whether a few did."""
         others = sorted(peers)
+        authors = len(self._registers.authors)
+        again_s = max(_COMPARED_AGAIN_S, _COMPARED_AGAIN_PER_AUTHOR_S * authors)
         for peer in self._rng.sample(others, min(_COMPARED_MAX, len(others))):
             soonest = now + self._rng.uniform(*_COMPARED_AFTER_S)
-            again = self._links[peer].compared_at + _COMPARED_AGAIN_S
+            again = self._links[peer].compared_at + again_s
             self.owe([peer], Instant(max(soonest, again)))
 
     def deferred(self, peer: NodeId, now: Instant) -> None:

@@ -23,9 +23,12 @@ NEVER = Instant(float("inf"))
 WORDS_QUIET_S = 2.0
 """A change of words alone waits this long for the next one. A guess."""
 
-VOTE_QUIET_S = 10.0
+VOTE_QUIET_S = 20.0
 """The same in a large network before there is a plan: there the words of each node change with each
-machine that it hears. Who still waits after that has a reason that others should see."""
+machine that it hears. A node that still waits after that has a reason that others should see."""
+
+_NOTHING_YET = K3sRecord(state="absent", seat="none")
+"""Others treat this like a register that was never written."""
 
 LINKS_QUIET_S = 300.0
 """Nothing depends on the round trips that are published, and on a busy machine they change all the
@@ -102,9 +105,10 @@ class OwnRegisters:
         value = pack(record)
         if self._k3s.differs(value):
             known = directory[self._me]
-            urgent = known.k3s is None or _acted_on(known.k3s) != _acted_on(record)
-            words_s = VOTE_QUIET_S if _votes_among_many(known, record) else WORDS_QUIET_S
-            quiet_s = 0.0 if urgent else words_s
+            among_many = _votes_among_many(known, record)
+            said = known.k3s or (_NOTHING_YET if among_many else None)
+            urgent = said is None or _acted_on(said) != _acted_on(record)
+            quiet_s = 0.0 if urgent else VOTE_QUIET_S if among_many else WORDS_QUIET_S
             if self._k3s.due(value, now, quiet_s=quiet_s, spacing_s=_calm_s(directory)):
                 yield self._k3s.key, value
 

@@ -7,7 +7,7 @@ import pytest
 
 from ledger import Instant, NodeId
 from meshd.node.directory import Directory
-from meshd.node.publish import LINKS_QUIET_S, NEIGHBOURS_QUIET_S, OwnRegisters
+from meshd.node.publish import LINKS_QUIET_S, NEIGHBOURS_QUIET_S, VOTE_QUIET_S, OwnRegisters
 from meshd.schema import K3sRecord, LinkRecord, pack
 from tests.node.people import facts
 
@@ -94,7 +94,7 @@ def test_a_link_between_two_who_are_known_to_be_there_waits_in_a_large_network()
     assert [link.peer for link in table.written[-1][1]] == sorted([*others[:2], OTHER])
 
 
-@pytest.mark.parametrize(("nodes_max", "writes"), [(5, 5), (30, 1)])
+@pytest.mark.parametrize(("nodes_max", "writes"), [(5, 5), (30, 0)])
 def test_words_that_change_with_each_machine_heard_are_seldom_written_among_many(
     nodes_max: int, writes: int
 ) -> None:
@@ -107,6 +107,9 @@ def test_words_that_change_with_each_machine_heard_are_seldom_written_among_many
                 directory[ME].k3s = msgspec.msgpack.decode(value, type=K3sRecord)
                 written += 1
     assert written == writes
+    assert registers.deadline <= VOTE_QUIET_S  # Words that last are still written.
+    waiting = msgspec.structs.replace(RECORD, state="waiting", seat="worker")
+    assert [*registers.due_k3s(directory, waiting, Instant(10.1))]
 
 
 def link_to(peer: NodeId) -> LinkRecord:
