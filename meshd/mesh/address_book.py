@@ -10,6 +10,7 @@ import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from ipaddress import ip_address
+from itertools import islice
 from typing import Literal
 
 from ledger import NodeId
@@ -87,6 +88,9 @@ class AddressBook:
     def __contains__(self, key: object) -> bool:
         return key in self._entries
 
+    def __len__(self) -> int:
+        return len(self._entries)
+
     def __getitem__(self, key: str) -> BookEntry:
         return self._entries[key]
 
@@ -163,6 +167,15 @@ class AddressBook:
         hearsay = [one for one in self._entries.values() if one.is_hearsay]
         newest = [one.node for one in hearsay[-HEARSAY_MAX:] if now - one.heard_at <= HEARSAY_S]
         return sorted(found.union(node for node in newest if node is not None))
+
+    def heard_lately(self, now: float) -> set[NodeId]:
+        """Return the peers whose beacons came in the last seconds, unless dials to them fail."""
+        newest = islice(reversed(self._entries.values()), HEARSAY_MAX)
+        return {
+            one.node
+            for one in newest
+            if one.node and now - one.heard_at <= HEARSAY_S and not one.failing
+        }
 
     def ip_addresses(self, peers: Collection[NodeId]) -> set[str]:
         """Return at which IP addresses `peers` can be, without link-local ones: k3s uses none."""

@@ -20,6 +20,7 @@ from meshd.mesh.keys import NetworkKeys
 MAGIC = b"msh\x01"
 NONCE_SIZE = 12
 DATAGRAM_MAX_BYTES = 1200  # Below every link's MTU, so never fragmented.
+CALLS_MAX = 64  # Half a datagram.
 
 
 class Beacon(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
@@ -31,6 +32,12 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     answer: bool = False  # Whether it answers another beacon; answers are not answered.
     seeking: bool = False  # Whether it is linked to nobody yet, so that everyone should answer.
     dials: bool = False  # Whether it only dials, and nobody should dial it.
+    calls: tuple[str, ...] = ()  # Nodes that it needs now, by `call_sign`: they should answer.
+
+
+def call_sign(node: str) -> str:
+    """Return the end of a node's id. If two share it, one of them answers in vain."""
+    return node[-6:]
 
 
 _decoder = msgspec.msgpack.Decoder(Beacon)

@@ -82,7 +82,7 @@ class Callers:
         return machine.keys if machine is not None else None
 
     def forget(self, node: NodeId, host: str) -> None:
-        """Note that a node is linked."""
+        """Note that a node is linked, or that no link with it is wanted."""
         if host in self._machines:
             self._machines[host].callers.pop(node, None)
 

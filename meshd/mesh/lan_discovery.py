@@ -2,8 +2,9 @@
 
 Each node says where it is, every 2 s while things change, slowing down to every 30 s. A stranger's
 machine is asked whether it hears this one (`callers`). If so the stranger is dialled, and told
-where this node is, to its address alone. When interfaces or addresses change, all sockets are
-opened anew, which joins the groups again.
+where this node is, to its address alone. In a large network only the few nodes that want a link
+with the stranger do that, and those that its beacon calls. When interfaces or addresses change, all
+sockets are opened anew, which joins the groups again.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ from ledger import NodeId
 from meshd.config.multiaddress import TcpAddress
 from meshd.host.interfaces import Interface, interface_towards
 from meshd.mesh import sizes
-from meshd.mesh.beacon import MAGIC, Beacon, place_of, seal, unseal
+from meshd.mesh.beacon import CALLS_MAX, MAGIC, Beacon, call_sign, place_of, seal, unseal
 from meshd.mesh.callers import Callers
 from meshd.mesh.keyring import Keyring
 from meshd.mesh.keys import NetworkKeys
@@ -36,6 +37,7 @@ FAST_BEACONS = 2
 """So many come quickly after a change; then each pause is twice the one before."""
 ANSWER_INTERVAL_S = 1.0
 ANSWERED_MAX = 1024
+CALL_AGAIN_S = 10.0
 REOPEN_AFTER_S = 10.0
 DEAF_S = 0.1
 
@@ -53,6 +55,7 @@ class LanBeacon:
         heard: told of each node heard of, with places to dial; True if it was unknown.
         linked: whether a node is connected already.
         alone: whether none is.
+        wanted: whether this node has a reason to link with one that is not connected.
         foreign: told of the IP addresses of other networks' beacons.
     """
 
@@ -66,6 +69,7 @@ class LanBeacon:
         heard: Callable[[NodeId, list[TcpAddress]], bool],
         linked: Callable[[NodeId], bool],
         alone: Callable[[], bool],
+        wanted: Callable[[NodeId], bool],
         foreign: Callable[[str], None],
     ) -> None:
         self._own = own
@@ -75,7 +79,9 @@ class LanBeacon:
         self._heard = heard
         self._linked = linked
         self._alone = alone
+        self._wanted = wanted
         self._foreign = foreign
+        self._called: dict[NodeId, float] = {}  # When each was first called lately, oldest first.
         self._sent = 0  # Since the last change.
         self._answered: dict[str, float] = {}
         self._callers = Callers()
@@ -116,6 +122,17 @@ class LanBeacon:
         """Something changed: beacon often, from now."""
         self._sent = 0
         self._bell.set()
+
+    def call(self, node: NodeId) -> None:
+        """Ask a node to answer, at once and in the beacons of the next 10 s."""
+        if node not in self._calls():
+            self._called[node] = trio.current_time()
+            self._bell.set()
+
+    def _calls(self) -> list[NodeId]:
+        oldest = trio.current_time() - CALL_AGAIN_S
+        self._called = {node: at for node, at in self._called.items() if at > oldest}
+        return list(self._called)
 
     async def run(self) -> None:
         """Send, hear and answer beacons until cancelled."""
@@ -211,7 +228,7 @@ class LanBeacon:
         if beacon.dials or not self._keys.admits(node, keys):
             if self._addresses.share_subnet(place_of(beacon, host)) and not beacon.answer:
                 await self._answer(beacon, keys, family, source)
-        elif self._linked(node):
+        elif self._linked(node) or not (self._is_called(beacon) or self._wanted(node)):
             self._callers.forget(node, host)
         elif self._callers.hear(beacon, host, now, keys):
             await self._greet(beacon, host, family, source)
@@ -221,12 +238,15 @@ class LanBeacon:
                 with suppress(OSError):
                     await self._askers[family].sendto(question, source)
 
+    def _is_called(self, beacon: Beacon) -> bool:
+        return call_sign(self._own) in beacon.calls
+
     async def _greet(
         self, beacon: Beacon, host: str, family: socket.AddressFamily, source: tuple[object, ...]
     ) -> None:
         """Have a stranger dialled, and tell it where this node is."""
         is_new = self._heard(NodeId(beacon.node), [place_of(beacon, host)])
-        if not beacon.answer and (is_new or beacon.seeking):
+        if not beacon.answer and (is_new or beacon.seeking or self._is_called(beacon)):
             keys = self._callers.keys(host) or self._keys[0]
             await self._answer(beacon, keys, family, source)
 
@@ -268,6 +288,7 @@ class LanBeacon:
         return self._mtus[host]
 
     def _datagram(self, keys: NetworkKeys, *, answer: bool) -> bytes:
+        calls = [call_sign(node) for node in self._calls() if not self._linked(node)]
         beacon = Beacon(
             node=self._own,
             port=self._addresses.port,
@@ -275,6 +296,7 @@ class LanBeacon:
             answer=answer,
             seeking=self._alone(),
             dials=self._keys.is_guest,
+            calls=tuple(calls[-CALLS_MAX:]),
         )
         return seal(beacon, keys)
 
@@ -284,8 +306,8 @@ class LanBeacon:
         while True:
             self._bell = trio.Event()
             pause = beacon_pause(self._sent, alone=self._alone())
-            # Once all is quiet the two families take turns: either reaches every neighbour.
-            calm = pause > FAST_INTERVAL_S and len(sockets) == 2
+            # Once there is a link the two families take turns: either reaches every neighbour.
+            calm = self._sent > 0 and not self._alone() and len(sockets) == 2
             now = [sockets[self._sent % 2]] if calm else sockets
             self._sent += 1
             for sock in now:

@@ -40,8 +40,16 @@ def neighbours_of(own: NodeId, peers: Collection[NodeId]) -> AbstractSet[NodeId]
 
 @lru_cache(maxsize=8)  # It is asked for at each event of the mesh, and 100 peers take 1 ms.
 def _neighbours_of(own: NodeId, others: frozenset[NodeId]) -> AbstractSet[NodeId]:
-    if len(others) <= ALL_UP_TO:
-        return others
+    return others if len(others) <= ALL_UP_TO else _beside(own, others)
+
+
+def is_among_neighbours(own: NodeId, peer: NodeId, live: AbstractSet[NodeId]) -> bool:
+    """Whether `peer` would be chosen beside these, which are known to live, in a large network."""
+    return len(live) < NEIGHBOURS_MIN or peer in _beside(own, {*live, peer})
+
+
+def _beside(own: NodeId, others: Collection[NodeId]) -> set[NodeId]:
+    """Return those next to `own` on as many rings as it takes."""
     chosen: set[NodeId] = set()
     for ring in range(RINGS_MAX):
         chosen |= ring_of(own, others, ring)

@@ -14,10 +14,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ledger import node_id_of
-from meshd.events import Connected
+from meshd.events import Channel, Connected
 from meshd.host.clock import read_moment
-from meshd.mesh import LibP2PMesh, lan_discovery, sizes
-from meshd.mesh.beacon import DATAGRAM_MAX_BYTES, MAGIC, Beacon, place_of, seal, unseal
+from meshd.mesh import LibP2PMesh, dialling, lan_discovery, sizes
+from meshd.mesh.beacon import (
+    CALLS_MAX,
+    DATAGRAM_MAX_BYTES,
+    MAGIC,
+    Beacon,
+    call_sign,
+    place_of,
+    seal,
+    unseal,
+)
 from meshd.mesh.callers import (
     ANSWERS_FOR_S,
     CALLERS_MAX,
@@ -28,7 +37,7 @@ from meshd.mesh.callers import (
 )
 from meshd.mesh.keys import derive_keys
 from meshd.mesh.lan_discovery import beacon_pause
-from tests.mesh.stations import LOOPBACK, Station, network_of, private_key
+from tests.mesh.stations import LOOPBACK, Station, mesh_of, network_of, private_key
 from tests.patience import PATIENCE_S
 
 KEYS = derive_keys(network_of(b"a" * 32))
@@ -67,7 +76,8 @@ def test_a_member_that_nests_without_end_ends_nothing() -> None:
 
 def test_a_beacon_fits_into_a_packet_however_many_addresses_there_are() -> None:
     many = tuple(f"/ip6/2001:db8:aaaa:bbbb:cccc:dddd:eeee:{n:x}/tcp/7946" for n in range(100))
-    datagram = seal(Beacon(node=NODE, port=7946, addresses=many), KEYS)
+    calls = (call_sign(NODE),) * CALLS_MAX
+    datagram = seal(Beacon(node=NODE, port=7946, addresses=many, calls=calls), KEYS)
     assert len(datagram) <= DATAGRAM_MAX_BYTES
     read = unseal(datagram, [KEYS])
     assert read is not None
@@ -117,10 +127,53 @@ async def test_nodes_of_one_token_find_each_other_and_a_stranger_hears_only_that
     assert item.code == "MESH-3102"
 
 
+def udp_socket() -> trio.socket.SocketType:
+    return trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM)
+
+
+async def test_a_stranger_that_is_not_wanted_is_answered_only_if_it_calls(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(dialling.Dialling, "may_want", lambda _self, _peer: False)
+    port = 20000 + secrets.randbelow(10000)
+    station = await start(nursery, "one", b"a" * 32, port)
+    calling = msgspec.structs.replace(BEACON, calls=(call_sign(station.node_id),))
+    with udp_socket() as silent, udp_socket() as caller, trio.fail_after(PATIENCE_S):
+        await silent.bind(("127.0.0.2", 0))
+        await caller.bind(("127.0.0.3", 0))
+        while not caller.is_readable():  # Beacons are taken in their order.
+            await silent.sendto(seal(BEACON, KEYS), ("127.0.0.1", port))
+            await caller.sendto(seal(calling, KEYS), ("127.0.0.1", port))
+            await trio.testing.wait_all_tasks_blocked(0.01)
+        assert not silent.is_readable()
+        asked, source = await caller.recvfrom(2048)
+        await caller.sendto(sizes.answer(asked, [KEYS], lambda: 1500), source)
+        while (answer := unseal(await caller.recv(2048), [KEYS])) is None:
+            pass  # The question may have been asked again.
+    assert (answer.node, answer.answer) == (station.node_id, True)
+
+
+async def test_a_peer_that_a_frame_waits_for_is_called_if_its_beacon_was_never_taken(
+    nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for interval in ("FAST_INTERVAL_S", "SLOW_INTERVAL_S"):  # The call does not wait for these.
+        monkeypatch.setattr(lan_discovery, interval, 3600.0)
+    sent = trio.open_memory_channel[bytes](100)
+    monkeypatch.setattr(lan_discovery, "_send", lambda _sock, datagram, *_: sent[0].send(datagram))
+    station = await start(nursery, "one", b"a" * 32, 20000 + secrets.randbelow(10000))
+    with trio.fail_after(PATIENCE_S):
+        assert unseal(await sent[1].receive(), [KEYS]).calls == ()
+        mesh_of(station).learn(NODE, ["/ip4/127.0.0.1/tcp/1"])
+        mesh_of(station).send_nowait(NODE, Channel.GENESIS, b"vote")
+        while not (calls := unseal(await sent[1].receive(), [KEYS]).calls):
+            pass
+    assert calls == (call_sign(NODE),)
+
+
 async def test_a_beacon_port_that_is_taken_is_a_health_item_and_no_end(
     nursery: trio.Nursery,
 ) -> None:
-    with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as taken:
+    with udp_socket() as taken:
         await taken.bind(("0.0.0.0", 0))  # noqa: S104
         station = await start(nursery, "one", b"a" * 32, taken.getsockname()[1])
         assert isinstance(station.mesh, LibP2PMesh)

@@ -18,7 +18,13 @@ from meshd.mesh.address_book import HEARSAY_MAX, PEERS_MAX, AddressBook
 from meshd.mesh.connection_limits import WAIT_MAX_S, DoorFull, UnprovenPlaces, prefix_of
 from meshd.mesh.direct_again import DirectAgain
 from meshd.mesh.links import SIMULTANEOUS_S, supersedes
-from meshd.mesh.neighbours import NEVER, RINGS_MAX, NeighbourChoice, wanted_peers
+from meshd.mesh.neighbours import (
+    NEVER,
+    RINGS_MAX,
+    NeighbourChoice,
+    is_among_neighbours,
+    wanted_peers,
+)
 from meshd.mesh.refusals import Refusals
 
 OWN, PEER = NodeId("b-own"), NodeId("c-peer")
@@ -163,6 +169,16 @@ def test_one_more_node_changes_few_links() -> None:
         before = set(wanted_peers(one, known=everyone, failing=set()))
         changed += len(before - set(wanted_peers(one, known=more, failing=set())))
     assert changed <= 10
+
+
+@pytest.mark.parametrize("nodes", [9, 30, 200])
+def test_a_newcomer_is_wanted_by_a_few_machines_however_many_there_are(nodes: int) -> None:
+    everyone = [NodeId(f"n{n:03}") for n in range(nodes)]
+    linked = {one: set(wanted_peers(one, known=everyone, failing=set())) for one in everyone}
+    for newcomer in (NodeId(f"new{n}") for n in range(20)):
+        wanting = {one for one in everyone if is_among_neighbours(one, newcomer, linked[one])}
+        assert ring_of(newcomer, everyone) <= wanting
+        assert len(wanting) <= 10
 
 
 def test_a_neighbour_that_cannot_be_reached_is_replaced_and_tried_again() -> None:
