@@ -45,6 +45,11 @@ first, then 4, 8, 16 and 30 s."""
 
 _PAGES = 3
 
+TOGETHER_MAX = 30
+WAVE = 5
+"""Of more machines the rest is switched on in waves. Daemons that get a fiftieth of a core each miss
+one another's heartbeats, and that says nothing about machines with processors of their own."""
+
 Part = Literal["start", "vote", "cold", "idle", "writes", "newcomers", "relays", "slow"]
 PARTS: tuple[Part, ...] = get_args(Part)
 
@@ -78,9 +83,9 @@ QUICK = Effort(
 )
 
 # From the design of the ledger; by number of nodes.
-_COLD_START_S = {3: 1.0, 10: 1.4, 30: 5.0}
+_COLD_START_S = {3: 1.0, 10: 1.4, 30: 8.0}
 _WRITE_S = {3: 0.05, 10: 0.1, 30: 0.5}
-_IDLE_KB_S = {3: 0.5, 10: 2.0, 30: 2.5}
+_IDLE_KB_S = {3: 0.5, 10: 2.0, 30: 2.5, 100: 2.5}
 
 
 def measure(places: Places, effort: Effort, checklist: Checklist) -> tuple[Figure, ...]:
@@ -107,13 +112,16 @@ def measure(places: Places, effort: Effort, checklist: Checklist) -> tuple[Figur
         checklist.done(f"{effort.starts} starts of k3s on a slow machine")
     of_many = set(effort.parts) - {"start", "vote", "relays", "slow"}
     for nodes in effort.sizes if of_many else ():
-        starts = effort.starts if "cold" in effort.parts else 1
+        starts = effort.starts if "cold" in effort.parts and nodes <= TOGETHER_MAX else 1
         for _ in range(starts - 1):
             with machines(places, nodes) as built:
                 figures += _cold_start(built, nodes)
         with machines(places, nodes + 1) as built:
-            figures += _cold_start(built, nodes)
-            checklist.done(f"{nodes} nodes: {starts} cold starts")
+            figures += _cold_start(built, min(nodes, TOGETHER_MAX))
+            checklist.done(f"{min(nodes, TOGETHER_MAX)} nodes: {starts} cold starts")
+            for running in range(TOGETHER_MAX, nodes, WAVE):
+                _wave(built, built.known.names()[: min(running + WAVE, nodes)])
+                checklist.done(f"{min(running + WAVE, nodes)} nodes see one another")
             figures += _at_work(built, nodes, effort, checklist)
     return joined(figures)
 
@@ -187,6 +195,12 @@ def _cold_start(built: Laboratory, nodes: int) -> Iterator[Figure]:
     yield Figure("… links made by a node", nodes, "", [float(made) for made, _ in links])
 
 
+def _wave(built: Laboratory, names: Sequence[str]) -> None:
+    """Boot those of these machines that are off; until the last ones see all."""
+    for name in [name for name in names if built.start(name)]:
+        until(f"{name} to see all", partial(_sees, built.node(name), *names))
+
+
 def _settle(built: Laboratory, nodes: int) -> Figure:
     """Wait until the ledgers stay the same and beacons are sent at their slow rate."""
     running = [built.node(name) for name in built.known.names()[:nodes]]
@@ -236,7 +250,7 @@ def _idle(built: Laboratory, nodes: int, idle_s: float) -> Iterator[Figure]:
     yield Figure("idle, received per node", nodes, "KB/s", received, "max", received_max)
     yield Figure("idle, processor per node", nodes, "% of a core", busy, "max", 0.5)
     yield Figure("idle, wake-ups per node", nodes, "/s", woken, "max")
-    yield Figure("resident memory per node", nodes, "MiB", resident, "max", 120.0)
+    yield Figure("resident memory per node", nodes, "MiB", resident, "max", 95.0)
     yield Figure("… its share of shared pages", nodes, "MiB", shared, "max")
 
 

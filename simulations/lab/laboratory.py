@@ -17,7 +17,15 @@ from meshd.host.programs import module
 from simulations.lab import binaries, cloudconfig, nat, network, pods, record, removal
 from simulations.lab.boot import Boot
 from simulations.lab.inside import init_of, node_environment
-from simulations.lab.places import DISKS, NODES_MAX, Box, BoxKind, NodePlaces, Places
+from simulations.lab.places import (
+    BEHIND_BOXES_MAX,
+    DISKS,
+    NODES_MAX,
+    Box,
+    BoxKind,
+    NodePlaces,
+    Places,
+)
 from simulations.lab.record import LabRecord, Side
 from simulations.lab.shell import require
 from simulations.lab.zygote import Zygote
@@ -30,7 +38,7 @@ class Wanted:
     """What `up` was asked for.
 
     Args:
-        nodes: 1 to 39, on the LAN.
+        nodes: 1 to 139, on the LAN.
         nat: 0 to 39 more, behind boxes.
         per_box: 1 to 39 of these share a site and its boxes.
         nat_kind: what these boxes do.
@@ -328,10 +336,11 @@ def _plan(places: Places, wanted: Wanted, environment: Mapping[str, str]) -> Lab
         raise _too_many(wanted.nodes)
     if wanted.nat:
         require("nft", purpose="its NAT boxes")
-        if wanted.nat > NODES_MAX:
-            raise _too_many(wanted.nat)
-        if not 1 <= wanted.per_box <= NODES_MAX:
-            what = f"1 to {NODES_MAX} machines share a NAT box, not {wanted.per_box}"
+        if wanted.nat > BEHIND_BOXES_MAX:
+            what = f"1 to {BEHIND_BOXES_MAX} machines are behind NAT boxes, not {wanted.nat}"
+            raise MeshdError("MESH-8016", what)
+        if not 1 <= wanted.per_box <= BEHIND_BOXES_MAX:
+            what = f"1 to {BEHIND_BOXES_MAX} machines share a NAT box, not {wanted.per_box}"
             raise MeshdError("MESH-8016", what)
         if wanted.ipv6:
             raise MeshdError(

@@ -84,10 +84,10 @@ def test_a_node_has_no_part_in_the_hosts_kernel_command_line() -> None:
     assert environment["MESHD_CMDLINE_FILE"] == "/dev/null"
 
 
-def test_addresses_stay_clear_of_vip_and_gateway() -> None:
-    addresses = {Places("a").node(f"n{number}").address for number in range(1, 40)}
-    assert len(addresses) == 39
-    assert not addresses & {"10.0.0.50", "10.0.0.254"}
+def test_addresses_stay_clear_of_vip_boxes_and_gateway() -> None:
+    addresses = {Places("a").node(f"n{number}").address for number in range(1, 140)}
+    assert len(addresses) == 139
+    assert not addresses & {f"10.0.0.{number}" for number in (50, *range(101, 140), 254)}
 
 
 def test_a_checklist_ticks_with_the_seconds_since_the_last_tick() -> None:
