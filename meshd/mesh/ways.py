@@ -25,6 +25,8 @@ AGAIN_AFTER_S = 60.0
 TRIES = 4
 TRY_S = 0.3  # A guess; with the last one's time a way may take 1 s there and back.
 LAST_TRY_S = 1.0
+BUSY_S = 12.0
+"""So long a busy machine may take to answer at all: as long as it has for a handshake."""
 
 # linux/in.h, linux/in6.h; Python has no names for them.
 _IP_MTU_DISCOVER, _IP_MTU, _IPV6_MTU_DISCOVER, _IPV6_MTU = 10, 14, 23, 24
@@ -109,7 +111,7 @@ class Ways:
             card = interface_towards(host)
             found = None if card is None else await self._largest(host, card.mtu)
         except OSError:
-            return  # No way there at this moment; then the link ends, too.
+            return  # No way there at this moment, or no answer: nothing is known of sizes.
         if card is None or found is None:
             return
         wanted, passes = found
@@ -148,23 +150,36 @@ class Ways:
         return None if await self._ask(host, search.passes) is None else (wanted, search.passes)
 
     async def _ask(self, host: str, size: int) -> int | None:
-        """Return how large packets `host` takes, if it hears one of `size`."""
-        number = int.from_bytes(os.urandom(8))
+        """Return how large packets `host` takes, if it hears one of `size`.
+
+        A machine answers in turn: a long question is lost only if a later, short one is answered.
+
+        Raises:
+            OSError: there is no way there, or the short one is not answered either.
+        """
+        number, later = int.from_bytes(os.urandom(8)), int.from_bytes(os.urandom(8))
         with _connected(host, self._port) as connected:
             sock = trio.socket.from_stdlib_socket(connected)
             version = 6 if sock.family == socket.AF_INET6 else 4
             content = question(number, size, self._keys, version=version)
-            for turn in range(TRIES):
+            short = question(later, 0, self._keys, version=version)
+            turns = [(content, TRY_S)] * (TRIES - 1) + [(content, LAST_TRY_S)]
+            turns += [(short, BUSY_S / TRIES)] * (TRIES if size > SMALL else 0)
+            for sent, wait_s in turns:
                 with suppress(OSError):  # The card is smaller now, or an ICMP error came before.
-                    await sock.send(content)
-                with trio.move_on_after(TRY_S if turn < TRIES - 1 else LAST_TRY_S):
+                    await sock.send(sent)
+                with trio.move_on_after(wait_s):
                     while True:
                         try:
-                            said = answered(await sock.recv(64), number, self._keys)
+                            datagram = await sock.recv(64)
                         except OSError:
                             continue
-                        if said is not None:
+                        if (said := answered(datagram, number, self._keys)) is not None:
                             return said
+                        if answered(datagram, later, self._keys) is not None:
+                            return None
+        if size > SMALL:
+            raise TimeoutError(host)
         return None
 
 

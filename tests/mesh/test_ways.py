@@ -9,6 +9,10 @@ import pytest
 import trio
 import trio.testing
 
+from meshd.mesh.keys import derive_keys
+from meshd.mesh.sizes import SMALL, answer
+from meshd.mesh.ways import Ways
+from tests.mesh.stations import SECRET, network_of
 from tests.mesh.test_lan import Lan, Node, begin, ip, lan, pytestmark, start
 from tests.patience import PATIENCE_S
 
@@ -121,6 +125,31 @@ async def test_a_large_card_alone_is_nothing_to_speak_of(lan: Lan, nursery: trio
     assert carries_much(machines, "10.9.0.2")
     for node in nodes:
         node.process.terminate()
+
+
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize(("passes", "late_s"), [(1500, 5.0), (1400, 0.0), (1400, 5.0)])
+async def test_a_machine_that_answers_late_is_not_taken_for_a_narrow_way(
+    nursery: trio.Nursery, passes: int, late_s: float
+) -> None:
+    keys = [derive_keys(network_of(SECRET))]
+
+    async def answer_in_turn(sock: trio.socket.SocketType) -> None:
+        has_paused = False
+        while True:
+            datagram, source = await sock.recvfrom(9000)
+            if len(datagram) + 28 > SMALL and not has_paused:
+                has_paused = True
+                await trio.sleep(late_s)
+            if len(datagram) + 28 <= passes:
+                await sock.sendto(answer(datagram, keys, lambda: 1500), source)
+
+    with trio.socket.socket(type=trio.socket.SOCK_DGRAM) as sock:
+        await sock.bind(("127.0.0.1", 0))
+        nursery.start_soon(answer_in_turn, sock)
+        ways = Ways(keys, sock.getsockname()[1], None, None)
+        assert await ways._largest("127.0.0.1", 1500) == (1500, passes)
+        nursery.cancel_scope.cancel()
 
 
 HEED = """
