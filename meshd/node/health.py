@@ -316,6 +316,9 @@ CALM_S = 30.0
 
 HELD_S = 120.0
 
+NEW_HOLDER_S = 15.0
+"""Until all have asked the virtual address again, and have said what came of it."""
+
 RESTS_ON_SILENCE = frozenset(
     f"MESH-{number}"
     for number in (3305, 3320, 3321, 3322, 3323, 3324, 3330, 3341, 3346, 6031, 6033, 6034)
@@ -340,6 +343,14 @@ class Lateness:
         self.deadline = Instant(now + LOOK_EVERY_S)
         self._began = self._last = LONG_AGO  # The first and the last of the late.
         self._now = now
+        self._holders: frozenset[NodeId] = frozenset()
+        self._held_since = LONG_AGO
+
+    def see_holders(self, holders: frozenset[NodeId]) -> None:
+        """Take note: a new one is not blamed for what was seen before it had the address."""
+        if holders - self._holders:
+            self._held_since = self._now
+        self._holders = holders
 
     def note_turn(self, due: Instant, now: Instant) -> None:
         """Note that the node has its turn; `due` is when its other work wanted one."""
@@ -359,7 +370,8 @@ class Lateness:
 
     def tell(self, items: Iterable[Finding]) -> tuple[Finding, ...]:
         """Return what is wrong, without what cannot be known while this machine is slow, or out."""
-        items = tuple(items)
+        is_new = self._now - self._held_since < NEW_HOLDER_S
+        items = tuple(one for one in items if not (is_new and one.code == "MESH-6033"))
         if any(one.code in LOCKED_OUT for one in items):  # The others are well, and let it out.
             return tuple(one for one in items if one.code not in NOT_FOR_OUTSIDERS)
         known = tuple(one for one in items if one.code not in RESTS_ON_SILENCE)
@@ -372,3 +384,8 @@ class Lateness:
             "yet whether others are silent or it is too slow to hear them",
         )
         return (*known, item)
+
+
+def holders_of(directory: Directory) -> frozenset[NodeId]:
+    """Return the servers that have the virtual address, and whose API answers."""
+    return frozenset(one.node for one in directory if one.k3s and one.k3s.vip_here and one.endpoint)

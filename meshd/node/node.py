@@ -44,6 +44,7 @@ from meshd.node.health import (
     changed_settings,
     doubled_addresses,
     health_items,
+    holders_of,
     peer_faults,
     settings_apart,
 )
@@ -385,6 +386,7 @@ class Node:
         due = min(self._seals.deadline, self._registers.deadline, self._contact.deadline)
         if rests_on != self._concluded_from or due <= now.at:
             self._concluded_from = rests_on
+            self._lateness.see_holders(holders_of(self.directory))
             self._follow_roll(now)
             self._reorder(now)
             self._ask_for_seals(now)

@@ -13,6 +13,7 @@ from meshd.events import HealthObserved, Wakeup
 from meshd.node.health import HELD_S, LOOK_EVERY_S, RESTS_ON_SILENCE, Lateness
 from roles import Finding
 from tests.node.net import Net
+from tests.node.people import IDS
 
 SILENT = Finding(code="MESH-3324", severity="warning", text="nobody was heard")
 FULL = Finding(code="MESH-3350", severity="error", text="the disk is full")
@@ -77,6 +78,16 @@ def test_a_machine_that_was_frozen_is_slow_for_a_moment_and_its_node_says_so() -
     assert [one.code for one in net.nodes[1].health] == ["MESH-3354"]
     net.run(31.0)
     assert [one.code for one in net.nodes[1].health] == ["MESH-3324"]
+
+
+def test_no_firewall_is_blamed_for_what_was_seen_before_a_server_had_the_address() -> None:
+    blamed = Finding(code="MESH-6033", text="the virtual address does not answer from here")
+    found, told = Lateness(Instant(0.0)), []
+    for now in (5.0, 10.0, 15.0, 20.0):
+        found.is_all(Wakeup(), Instant(1e9), Instant(now))
+        found.see_holders(frozenset({IDS[0]}))
+        told.append(found.tell([FULL, blamed]))
+    assert told == [(FULL,), (FULL,), (FULL,), (FULL, blamed)]
 
 
 def test_each_code_that_tells_of_silence_waits_until_this_machine_is_ruled_out() -> None:
