@@ -47,8 +47,8 @@ _PAGES = 3
 
 TOGETHER_MAX = 30
 WAVE = 5
-"""Of more machines the rest is switched on in waves. Daemons that get a fiftieth of a core each miss
-one another's heartbeats, and that says nothing about machines with processors of their own."""
+"""Of more machines the rest is switched on in waves. Daemons that get a fiftieth of a core each
+miss one another's heartbeats, which says nothing about machines with processors of their own."""
 
 Part = Literal["start", "vote", "cold", "idle", "writes", "newcomers", "relays", "slow"]
 PARTS: tuple[Part, ...] = get_args(Part)

@@ -84,7 +84,7 @@ def test_no_firewall_is_blamed_for_what_was_seen_before_a_server_had_the_address
     blamed = Finding(code="MESH-6033", text="the virtual address does not answer from here")
     found, told = Lateness(Instant(0.0)), []
     for now in (5.0, 10.0, 15.0, 20.0):
-        found.is_all(Wakeup(), Instant(1e9), Instant(now))
+        found.note_turn(Instant(1e9), Instant(now))
         found.see_holders(frozenset({IDS[0]}))
         told.append(found.tell([FULL, blamed]))
     assert told == [(FULL,), (FULL,), (FULL,), (FULL, blamed)]
