@@ -18,7 +18,7 @@ from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
 from meshd.times import span
 from roles import Bounds, Candidate, ClusterPlan, Ranking, rank
-from roles.ranking import losses_borne, rank_spares
+from roles.ranking import failures_tolerated, rank_spares
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -119,7 +119,7 @@ def _formed(
         """Count on servers that are not seen only if none is lost that may serve now."""
         left = [one for one in serving if one not in lost]
         stay = not {*serving, *unseen} & {*lost}
-        return losses_borne(len(members), len(left), len(unseen) if stay else 0)
+        return failures_tolerated(len(members), len(left), len(unseen) if stay else 0)
 
     healthy = [one for one in serving if one not in supposed.lose]
     spares = rank_spares(plan, here)
@@ -217,7 +217,7 @@ def _losses(
         yield _succession(node, status, seats, spares)
     if any(one.k3s == "ready" for one in lost.values()):
         names = ", ".join(lost)
-        text = f"those of {names} start elsewhere after some minutes, without what is on its disk"
+        text = f"those on {names} restart elsewhere after a few minutes, without their local data"
         stopped = "those on the other machines keep running, and none is restarted"
         yield ForecastLine(subject="pods", text=text if works else stopped)
     if not works:
@@ -266,7 +266,7 @@ def _forming(node: Node, status: Status, here: Sequence[Candidate], supposed: Su
         answer=f"no cluster forms yet: {rest}" if needs else "a cluster forms",
         servers=bounds.control_plane,
         healthy=len(servers),
-        bears=0 if needs else max(losses_borne(len(servers), len(servers)), 0),
+        bears=0 if needs else max(failures_tolerated(len(servers), len(servers)), 0),
         changes=tuple(needs),
         nodes=tuple(
             _places(

@@ -13,7 +13,7 @@ import msgspec
 from meshd.node.health import LOCKED_OUT
 from meshd.status import Headline, PeerStatus, Status
 from meshd.times import countdown
-from roles.ranking import losses_borne
+from roles.ranking import failures_tolerated
 
 SETTLES_S = 10.0
 """After the loss of a server the others answered nothing for 2 to 6 s (measured)."""
@@ -100,7 +100,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     heard = [one for one in nodes if one.state in ("alive", "suspect")]
     serving = [one for one in servers if one in heard and one.k3s == "ready"]
     stopped = [one for one in nodes if one.state == "left" and not one.removed]
-    spare = losses_borne(seats, len(serving), len([one for one in stopped if one in servers]))
+    spare = failures_tolerated(seats, len(serving), len([one for one in stopped if one in servers]))
     if spare < 0:
         return _stuck(status, servers, seats, [one for one in servers if one not in serving])
     wrong = list(_wrong(status, servers=servers, heard=heard, gone=gone, stopped=stopped))

@@ -105,9 +105,9 @@ def _halt(current: Generation) -> Finding | None:
             f"machines with {in_words(others[0])} decided: it does not vote"
         )
         fix = (
-            "there is nothing to do if it is to be a worker there; otherwise give all machines "
-            "the same p2p.auto.ha and p2p.meshd.nodes_max; and a new token, if `meshd status` on "
-            "no machine says that the cluster has formed"
+            "there is nothing to do if it is meant to be a worker there; otherwise give all "
+            "machines the same p2p.auto.ha and p2p.meshd.nodes_max; and a new token, if "
+            "`meshd status` on no machine says that the cluster has formed"
         )
         return Finding(code="MESH-4002", text=message, fix=fix)
     return current.voter.electorate.halt
@@ -214,8 +214,8 @@ def _way_out(current: Generation, conflict: Decision) -> str:
             "long as you move nothing: decide which one stays, and back up what runs in the other"
         )
     return (
-        f"this node's cluster forms only if {current.quorum} machines follow it; if fewer do, look "
-        "with `meshd status` on all machines which cluster has formed: that one stays as it is, "
+        f"this node's cluster forms only if {current.quorum} machines follow it; if fewer do, run "
+        "`meshd status` on all machines to see which cluster has formed: that one stays as it is, "
         "and only machines that are in none get a new token and an empty state directory"
     )
 
@@ -295,7 +295,7 @@ def _wait_for_done(current: Generation, plan: ClusterPlan) -> Wait:
         lease = current.lease.state
         attempt = f"attempt {plan.generation}"
         if lease.gave_up is not None and not lease.released:
-            why = f"{first} gave up {attempt}, as {lease.gave_up}"
+            why = f"{first} gave up {attempt}, because {lease.gave_up}"
             return Wait(f"k3s to stop on all servers: {why}")
         if lease.released:
             return Wait(f"{current.quorum} votes to end {attempt}: {first} gave it up")
@@ -334,7 +334,7 @@ def _wait_for_voters(current: Generation) -> Wait:
         last = f"{OPEN_SETTLE_S:.0f} s without another machine"
         return Wait(f"{seen}: {last}, then {first} to propose a plan")
     if len(here) < (most := current.log.bounds.nodes_max):
-        return Wait(f"{seen}: a moment for the other machines of {most}, then a plan")
+        return Wait(f"{seen}: a moment for the rest of the {most} machines, then a plan")
     return Wait(f"{seen}: {first} to propose a plan")
 
 

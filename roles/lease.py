@@ -270,9 +270,9 @@ class FormingLease:
         by_initialiser = message.sender == self._plan.initialiser
         match message:
             case Renew() | LeaseLeft() | Released() if not by_initialiser:
-                raise BadMessage("speaks for the initialiser and is not it")
+                raise BadMessage("speaks as the initialiser, which it is not")
             case Ask() | Down() if by_initialiser or self._plan.seat_of(message.sender) is None:
-                raise BadMessage("speaks for a member and is none")
+                raise BadMessage("speaks as a member, which it is not")
             case _:
                 pass
 
@@ -436,14 +436,14 @@ class FormingLease:
             (_after(max(self._had_until, self._until), NO_LEASE_S), "it had no lease for 60 s"),
             (
                 _after(max(self._began, evidence.moved_at), standstill_s),
-                f"the control plane came no further for {standstill_s:.0f} s",
+                f"the control plane made no progress for {standstill_s:.0f} s",
             ),
         ]
         if not self._life_noted and memory.lives >= LIVES_MAX:
             why = f"meshd there was stopped {LIVES_MAX} times before the cluster was formed"
             reasons.append((LONG_AGO, why))
         if not self._log.may_initialise:
-            reasons.append((LONG_AGO, "its disk does not know all that this node did before"))
+            reasons.append((LONG_AGO, "its disk lacks some of what this node did earlier"))
         if exits >= exits_max(memory.generation):
             reasons.append((LONG_AGO, f"k3s ended by itself {exits} times"))
         if evidence.done is None:

@@ -41,7 +41,7 @@ class Ranking:
         for place, candidate in enumerate(self.eligible, start=1):
             if candidate.node == node:
                 return _place(candidate, place, control_plane)
-        return "not a candidate: nothing is known of it"
+        return "not a candidate: nothing is known about it"
 
 
 def rank(
@@ -171,7 +171,7 @@ def _sharing_addresses(fit: Sequence[Candidate]) -> dict[NodeId, str]:
     for candidate in fit:
         others = sorted(c.shown for c in at[candidate.node_ip] if c.node != candidate.node)
         if others:
-            reason = f"its address {candidate.node_ip} is also that of {', '.join(others)}"
+            reason = f"its address {candidate.node_ip} is also used by {', '.join(others)}"
             refused[candidate.node] = reason
     return refused
 
@@ -184,9 +184,9 @@ def _of_other_family(fit: Sequence[Candidate]) -> dict[NodeId, str]:
     four = [candidate for candidate in fit if ":" not in candidate.node_ip]
     six = [candidate for candidate in fit if ":" in candidate.node_ip]
     few, many = (four, six) if len(six) > len(four) else (six, four)
-    kinds = "IPv4, and not IPv6" if few is four else "IPv6, and not IPv4"
+    own, other = ("IPv4", "IPv6") if few is four else ("IPv6", "IPv4")
     names = ", ".join(sorted(candidate.shown for candidate in many))
-    return {c.node: f"its address {c.node_ip} is {kinds} as that of {names}" for c in few}
+    return {c.node: f"its address {c.node_ip} is {own}, unlike {names} ({other})" for c in few}
 
 
 def _joined_directly(ranked: Sequence[Candidate]) -> tuple[list[Candidate], dict[NodeId, str]]:
@@ -209,7 +209,7 @@ def _joined_directly(ranked: Sequence[Candidate]) -> tuple[list[Candidate], dict
 def _behind_relays(candidate: Candidate, others: Sequence[Candidate]) -> str:
     """Say that only relays join a candidate with some of the others; name these."""
     names = ", ".join(sorted(other.shown for other in others if other.node in candidate.apart))
-    return f"no direct path joins it with {names}, only relays do"
+    return f"it reaches {names} only through relays"
 
 
 def _unfit(candidate: Candidate, control_plane: int, vip: str | None) -> str | None:
@@ -275,7 +275,7 @@ def _shortage(candidates: Sequence[Candidate], ranking: Ranking, control_plane: 
     return f"{found} ({there}){why}" if there else f"{found}{why}"
 
 
-def losses_borne(members: int, healthy: int, unseen: int = 0) -> int:
+def failures_tolerated(members: int, healthy: int, unseen: int = 0) -> int:
     """Return how many more members may fail; below 0: etcd has no majority.
 
     Args:
@@ -283,8 +283,8 @@ def losses_borne(members: int, healthy: int, unseen: int = 0) -> int:
         healthy: how many are seen to serve.
         unseen: how many more may run. One that serves has a majority, seen or not.
     """
-    borne = healthy - (members // 2 + 1)
-    return 0 if borne < 0 < healthy and borne + unseen >= 0 else borne
+    tolerated = healthy - (members // 2 + 1)
+    return 0 if tolerated < 0 < healthy and tolerated + unseen >= 0 else tolerated
 
 
 def rank_spares(plan: ClusterPlan, here: Sequence[Candidate]) -> Ranking:
@@ -303,7 +303,7 @@ def rank_spares(plan: ClusterPlan, here: Sequence[Candidate]) -> Ranking:
     free = [c for c in ranking.eligible if plan.seat_of(c.node) is None]
     names = Counter([c.node_name for c in free] + [seat.node_name for seat in plan.seats])
     others = {
-        c.node: "its cluster-critical k3s settings are not those of the cluster"
+        c.node: "its cluster-critical k3s settings differ from the cluster's"
         for c in free
         if c.settings_hash != plan.settings_hash
     }
@@ -425,7 +425,7 @@ class Nomination:
         )
         if isinstance(plan, ClusterPlan) and plan.initialiser in exhausted:
             names = ", ".join(c.shown for c in self.here if c.node in exhausted)
-            plan = Wait(f"{names} to make new secrets: those it had were of an abandoned plan")
+            plan = Wait(f"{names} to make new secrets: the old ones belong to an abandoned plan")
         self.plan = plan
 
     def turn(self) -> Instant:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from ledger import Instant, NodeId
 from roles.plan import Seat
-from roles.ranking import losses_borne
+from roles.ranking import failures_tolerated
 from roles.repair_view import (
     Failure,
     HandOver,
@@ -289,7 +289,7 @@ def _missed(view: RepairView, seat: Seat, now: Instant) -> Iterator[Wait]:
     left = [one for one in view.seats if one.node != seat.node and view.member_of(one) is not None]
     steady = sum(view.steady(one, now) for one in left)
     members = len(view.members) - (view.member_of(seat) is not None)
-    if members == 0 or losses_borne(members, steady) < 0:
+    if members == 0 or failures_tolerated(members, steady) < 0:
         yield Wait(f"{members // 2 + 1} other servers to work steadily (now {steady})")
 
 
@@ -297,7 +297,7 @@ def _gains(view: RepairView, dead: tuple[Seat, ...]) -> bool:
     """Whether the cluster bears more losses without the dead, though nobody takes their seats."""
     members = len(view.members)
     left = members - sum(view.member_of(seat) is not None for seat in dead)
-    return losses_borne(left, left) > losses_borne(members, left)
+    return failures_tolerated(left, left) > failures_tolerated(members, left)
 
 
 def _failures(view: RepairView) -> tuple[Failure, ...]:
@@ -404,7 +404,7 @@ def can_afford(
         return False
     if working < members:
         return away_s >= DEAD_FOR_S
-    return losses_borne(members, working) > 0 or members >= wanted or short_s >= LATE_S
+    return failures_tolerated(members, working) > 0 or members >= wanted or short_s >= LATE_S
 
 
 def _in_turn(view: RepairView, due: list[NodeId]) -> Iterator[Restart | HandOver]:

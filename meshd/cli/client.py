@@ -222,5 +222,5 @@ def resolve_node(content: Json, wanted: str) -> Json:
     raise UsageError(
         "MESH-7014",
         f"{wanted!r} names {'no node' if not found else 'several nodes'}",
-        fix=f"{'known are' if not found else 'choose one of'}: {names}",
+        fix=f"{'known nodes' if not found else 'choose one of'}: {names}",
     )

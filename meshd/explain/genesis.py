@@ -20,7 +20,7 @@ from roles import SERVER_WISHES, GenesisState, LeaseState, SlotState
 _MEANINGS = {
     "claim": "who starts the cluster, and who has a seat",
     "started": "the initialiser may start k3s, once",
-    "done": "enough members vote in etcd: the cluster stands",
+    "done": "enough members vote in etcd: the cluster has formed",
 }
 
 
@@ -181,7 +181,7 @@ def _content(node: Node, state: GenesisState, slot: SlotState) -> str:
     contents = {
         "claim": f"{first} starts the cluster; control plane {seats}",
         "started": f"{first} may start k3s with cluster-init",
-        "done": f"the cluster stands; its kube-system is {state.kube_system_uid or 'unknown'}",
+        "done": f"the cluster has formed; its kube-system is {state.kube_system_uid or 'unknown'}",
     }
     return contents.get(slot.slot, _meaning(slot))
 
@@ -289,7 +289,7 @@ def _of_initialiser(node: Node, lease: LeaseState, _: NodeId, now: float) -> lis
         f"{node.directory.name(voter)} (asked {now - at:.0f} s ago)" for voter, at in lease.answered
     ]
     by = listed(answers) if answers else "none yet"
-    return [f"{_left(lease, now)}; let run on by {by}"]
+    return [f"{_left(lease, now)}; lease renewed by {by}"]
 
 
 def _of_member(node: Node, lease: LeaseState, first: NodeId, now: float) -> list[str]:
@@ -302,7 +302,7 @@ def _of_voter(node: Node, lease: LeaseState, first: NodeId, now: float) -> list[
 
 def _left(lease: LeaseState, now: float) -> str:
     left = lease.until - now
-    return f"k3s here may run {left:.0f} s more" if left > 0 else "k3s here may not run now"
+    return f"k3s here may run for another {left:.0f} s" if left > 0 else "k3s here may not run now"
 
 
 def _vote(lease: LeaseState, now: float) -> list[str]:

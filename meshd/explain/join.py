@@ -137,7 +137,7 @@ def _synchronised(node: Node) -> Cause:
     why = "the first exchange of ledgers is not complete" if linked else "there is no connection"
     return Cause(
         subject="synchronised",
-        text=f"with {listed(peers)}: all they held is here; {len(node.replica.entries)} entries"
+        text=f"with {listed(peers)}: nothing is missing; {len(node.replica.entries)} entries"
         if peers
         else f"with no other: {why}",
         fulfilled=bool(peers) if linked else None,
@@ -152,7 +152,7 @@ def _found_peer(given: Given, known: Known) -> list[Cause]:
     places = known.facts.addresses if known.facts is not None else ()
     where = contact.addresses if contact is not None else places
     if contact is None and not places:
-        return [Cause(subject="found", text="no address of it is known", fulfilled=None)]
+        return [Cause(subject="found", text="none of its addresses is known", fulfilled=None)]
     text = f"by {_ways(contact)}, at {listed(where)}"
     return [Cause(subject="found", text=text, fulfilled=True)]
 

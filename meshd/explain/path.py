@@ -56,7 +56,7 @@ def _everybody(node: Node, given: Given) -> tuple[str, list[Cause]]:
         text = f"{listed(one.name for one in rest)}: no link is needed, others hear them"
         causes.append(Cause(subject="unlinked", text=text))
     settings = given.stated("p2p.meshd.relay_service", "p2p.meshd.relays")
-    does = "passes connections of others on" if node.facts.relays else "passes nothing on"
+    does = "relays connections for others" if node.facts.relays else "does not relay"
     causes.append(Cause(subject="itself", text=f"this node {does}", settings=settings))
     answer = f"reaches {_count(direct)} directly and {_count(relayed)} through relays"
     return answer, causes
@@ -97,7 +97,7 @@ def _way(node: Node, known: Known, links: LinkMap) -> Iterator[Cause]:
     if way is None:
         return
     if known.rtt_ms is not None:
-        text = f"{known.rtt_ms:.1f} ms there and back, all in all"
+        text = f"{known.rtt_ms:.1f} ms end to end"
         yield Cause(subject="round trip", text=text, fulfilled=True)
     if way:
         hops = zip((node.me, *way), (*way, known.node), strict=True)
@@ -181,7 +181,7 @@ def _why_not(links: LinkMap, me: NodeId, known: Known, used: Way | None, way: Wa
     there, here = _length(links, me, known, way), _length(links, me, known, used)
     if there > here:
         return f"up to {there} ms instead of {here} ms"
-    return "kept for when the other one ends"
+    return "kept as a fallback"
 
 
 def _length(links: LinkMap, me: NodeId, known: Known, way: Sequence[NodeId]) -> int:
@@ -196,7 +196,7 @@ def _nobody_leads_there(node: Node, given: Given, known: Known) -> Iterator[Caus
         one.name for one in node.directory if one.facts is not None and one.facts.relays
     )
     text = f"none with at most {RELAYS_MAX} relays; "
-    text += f"these pass connections on: {listed(relays)}" if relays else "no node passes any on"
+    text += f"these nodes relay: {listed(relays)}" if relays else "no node relays"
     settings = given.stated("p2p.meshd.relays", "p2p.meshd.relay_service")
     yield Cause(subject="other way", text=text, settings=settings)
 

@@ -100,7 +100,7 @@ def _restarts(node: Node) -> Iterator[Cause]:
 
 def _patience(node: Node, given: Given) -> Cause:
     patience = node.care.patience
-    text = "a server that is away keeps its place for ever"
+    text = "a server that is away keeps its place indefinitely"
     if not math.isinf(patience.repair_after_s):
         text = f"a server that is away for {length(patience.repair_after_s)} is replaced by the "
         text += f"best worker that has been here for {length(patience.steady_s)}"

@@ -93,9 +93,7 @@ def _machine(node: Node, known: Known) -> tuple[Cause, ...]:
         return ()
     text = f"{_measure(facts)}, address {facts.node_ip or 'none yet'}"
     if facts.hostname:
-        text += (
-            f", hostname {facts.hostname}; in Kubernetes it keeps its first name, {facts.node_name}"
-        )
+        text += f", hostname {facts.hostname}; its Node in Kubernetes is still {facts.node_name}"
     now = successor_of(node.directory, known, node.directory.present())
     if now is not None:
         text += f"; it came back with an empty disk, as {now.name}: {removal_of(facts.node_name)}"
@@ -144,7 +142,7 @@ def _order(node: Node, ranking: Ranking, plan: ClusterPlan | None) -> Cause:
     text = f"machines that may hold a seat, best first: {_ranked(first)}"
     text += f" | {_ranked(rest)}" if rest else ""
     paths = "direct paths, " if seats == 1 else ""
-    text += f" (by p2p.role, {paths}memory, cores, and last the node id)"
+    text += f" (by p2p.role, {paths}memory, cores, then node id)"
     if plan is None and len(first) < seats:
         text += f"; {seats} are needed"
     if plan is not None and {c.node for c in first} != {seat.node for seat in plan.seats}:
@@ -220,7 +218,7 @@ def _changes(
     stays = math.isinf(after_s)
     if plan.seat_of(known.node) is not None:
         asked = f"`meshd node remove {name}` gives its place to another machine"
-        away = "" if stays else f"{name} is away for {length(after_s)}, and a worker is here for it"
+        away = "" if stays else f"{name} is away for {length(after_s)}, and a worker can replace it"
         return tuple(filter(None, (away, asked)))
     if known.wish not in SERVER_WISHES:
         return (wished,)

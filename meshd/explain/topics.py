@@ -65,5 +65,5 @@ def named(names: Mapping[NodeId, str], wanted: str) -> NodeId:
     shown = [names[one] for one in found or names]
     known = ", ".join(sorted(shown if len(set(shown)) == len(shown) else found or names))
     raise NoSuchNode(
-        f"{wanted!r} names {many}; {'choose one of' if found else 'known are'}: {known}"
+        f"{wanted!r} names {many}; {'choose one of' if found else 'known nodes'}: {known}"
     )

@@ -93,7 +93,7 @@ def _planned(node: Node) -> tuple[Cause, ...]:
         text += f", on {plan.vip_interface} of each server (kube-vip as a DaemonSet)"
     elif plan.vip is not None:
         text += (
-            ", by a static pod of kube-vip on each server: they differ in the interface for it, "
+            ", by a static pod of kube-vip on each server: their interfaces for it differ, "
             "or kubevip.static_pod is set"
         )
     if plan.vip != node.vip:

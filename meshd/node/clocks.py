@@ -86,7 +86,7 @@ class Dates:
         past_ms = max(signed_ms, self._time.built_ms)
         if wall_ms + DAY_MS >= past_ms:
             return None
-        known = "what most machines have signed" if past_ms == signed_ms else "the day of its meshd"
+        known = "what most machines have signed" if past_ms == signed_ms else "meshd's build date"
         return (
             f"this machine's clock is {in_words(past_ms - wall_ms)} behind {known}: no time server "
             "has set it since the machine was switched on"

@@ -66,7 +66,7 @@ def propose_exclusion(
         raise _too_late(directory, named)
     voters = {one.node: one for one in directory.candidates() if is_willing(one)}
     if directory.me not in voters or (bounds.is_open and not undo):
-        raise _of_no_use(is_open=directory.me in voters)
+        raise _pointless(is_open=directory.me in voters)
     mine = directory[directory.me]
     before, counts = mine.excludes, mine.counts
     if all_but:
@@ -83,7 +83,7 @@ def propose_exclusion(
     if len(counts or after) > EXCLUDED_MAX:
         raise MeshdError(
             "MESH-4041",
-            f"{len(counts or after)} machines are too many to be named, {EXCLUDED_MAX} at most",
+            f"{len(counts or after)} machines are too many to list, the limit is {EXCLUDED_MAX}",
             fix="your token has leaked: once no machine says that the cluster has "
             "formed, give all machines a new token",
         )
@@ -116,7 +116,7 @@ def _too_late(directory: Directory, named: Collection[NodeId]) -> MeshdError:
     )
 
 
-def _of_no_use(*, is_open: bool) -> MeshdError:
+def _pointless(*, is_open: bool) -> MeshdError:
     if not is_open:
         return NotPermitted(
             "MESH-4041",
@@ -125,7 +125,7 @@ def _of_no_use(*, is_open: bool) -> MeshdError:
         )
     return MeshdError(
         "MESH-4041",
-        "this network has no number of machines: a machine that was counted once stays counted, "
+        "this network has no fixed size: a machine that was counted once stays counted, "
         "so the others need as many votes as before",
         fix="if no machine says that the cluster has formed, give all machines a new token for "
         "their number (`meshd token new --nodes N`)",
@@ -154,7 +154,7 @@ def _refuse_needed(
         raise MeshdError(
             "MESH-4041",
             f"{name} may be what {now} was before it lost its disk: what it voted then counts",
-            fix=f"if {now} never lost its disk, somebody copied what it says of itself: add "
+            fix=f"if {now} never lost its disk, somebody copied what it says about itself: add "
             "--disks-kept. If it did, put the old disk back; or, if no machine says that the "
             "cluster has formed, give all machines a new token",
         )

@@ -55,7 +55,7 @@ def genesis_notes(
         why = "; ".join(problem.text for problem in after.problems)
         notes.append(Note(kind="voting_halted", text=f"this node does not vote: {why}"))
     elif was.startswith("halted"):
-        notes.append(Note(kind="voting_resumed", text="what kept this node from voting is over"))
+        notes.append(Note(kind="voting_resumed", text="this node votes again"))
     if plan is None:
         return notes
     first = directory.name(plan.initialiser)
@@ -115,7 +115,7 @@ def _state_notes(before: K3sObserved | None, after: K3sObserved) -> list[Note]:
         case "starting":
             if before is not None and before.state == "ready":
                 why = f": {after.waiting_for}" if after.waiting_for else ""
-                return [Note(kind="k3s_starting", text=f"k3s on this node is not ready now{why}")]
+                return [Note(kind="k3s_starting", text=f"k3s on this node is no longer ready{why}")]
             return [Note(kind="k3s_starting", text="k3s on this node is starting")]
         case "absent" | "waiting":
             return []
@@ -146,7 +146,7 @@ class AddressLog:
         self._holder = now
         known = {k.facts.node_name: k for k in directory if k.facts is not None}
         name = {node_name: one.name for node_name, one in known.items()}
-        before = f", before by {name.get(was, was)}" if was is not None else ""
+        before = f", previously by {name.get(was, was)}" if was is not None else ""
         text = f"the virtual address is served by {name.get(now, now)}{before}"
         nodes = tuple(known[one].node for one in (now, was) if one in known)
         return [Note(kind="vip_moved" if was is not None else "vip_held", text=text, nodes=nodes)]

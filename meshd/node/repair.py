@@ -23,7 +23,7 @@ from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing, is_refused, is_resetting
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
 from roles import LONG_AGO, ClusterPlan, Finding, Ranking, Seat, Wait
-from roles.ranking import losses_borne, rank_spares
+from roles.ranking import failures_tolerated, rank_spares
 from roles.repair import next_step
 from roles.repair_view import (
     LEASE_S,
@@ -466,8 +466,7 @@ def _refuse_without_successor(directory: Directory, plan: ClusterPlan, gone: Nod
     )
     raise MeshdError(
         "MESH-4043",
-        f"no other machine can take the place of {name}, and {left} servers survive one failure "
-        "less",
+        f"no other machine can take the place of {name}, and {left} servers survive fewer failures",
         cause="; ".join(unfit[:UNFIT_SHOWN]) or None,
         fix="add a machine first; or ask for fewer servers: `meshd roles set --control-plane "
         f"{max(1, len(plan.seats) - 2)}`",
@@ -480,17 +479,17 @@ def _refuse_removal(directory: Directory, plan: ClusterPlan, gone: NodeId, *, de
         raise MeshdError(
             "MESH-4022",
             f"{name} is not dead: its meshd runs and is heard here",
-            fix="leave --dead out; or power that machine off",
+            fix="drop --dead, or power that machine off",
         )
     if plan.seat_of(gone) is None:
         return
     others = [directory[seat.node] for seat in plan.seats if seat.node != gone]
     healthy = [one for one in others if one.node in present and one.is_ready]
-    if not others or losses_borne(len(others), len(healthy)) < 0:
+    if not others or failures_tolerated(len(others), len(healthy)) < 0:
         raise MeshdError(
             "MESH-4043",
-            f"the cluster cannot do without {name}: of the other servers {len(healthy)} work, and "
-            f"{len(others) // 2 + 1} must",
+            f"the cluster cannot do without {name}: it needs {len(others) // 2 + 1} of the other "
+            f"servers to work, and has {len(healthy)}",
             fix="bring the other servers back first"
             if others
             else "add servers first: `meshd roles set --control-plane 3`",

@@ -241,8 +241,8 @@ def seats_now(directory: Directory, plan: ClusterPlan, seats: Sequence[Seat]) ->
             )
     if not moved_seats(seats, now):
         raise _refusal(
-            "no server that is heard has another address than the cluster knows",
-            fix="leave --readdress out",
+            "none of the reachable servers has changed its address",
+            fix="drop --readdress",
         )
     return now
 

@@ -197,7 +197,7 @@ class Seals:
                 code="MESH-4047",
                 severity="warning",
                 text="this server has no room left for secrets of other machines: "
-                f"{', '.join(names[:NAMES_SHOWN])}{more} can join only if another server has",
+                f"{', '.join(names[:NAMES_SHOWN])}{more} can join only if another server has room",
             )
 
 

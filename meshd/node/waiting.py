@@ -35,7 +35,7 @@ from roles import NO_LEASE, ClusterPlan, Finding, GenesisState, RoleWish, Wait
 
 _BY_KEY = {one.key: one for one in OPENINGS}
 _MEANINGS: dict[Answer, str] = {
-    "silence": "nothing answers, as when a firewall drops what comes",
+    "silence": "nothing answers, as when a firewall drops the packets",
     "refused": "connections are refused though something listens, as a firewall does",
     "prohibited": "a firewall answers that it is prohibited",
 }
@@ -178,7 +178,7 @@ def _fix(group: Sequence[ClosedPorts], settings: Mapping[str, str], where: str) 
         )
     return (
         f"open {named(needed)} {where} for {lan or 'the other machines'}, in the firewall there or "
-        "in what is in between"
+        "on the way to it"
     )
 
 

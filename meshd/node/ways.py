@@ -235,7 +235,7 @@ def relay_health(directory: Directory, named: Collection[str]) -> Iterator[Findi
         yield Finding(
             code="MESH-3343",
             severity="warning",
-            text=f"this node passes on the connections of {carried} of {pairs} pairs of nodes",
+            text=f"this node relays the connections of {carried} of {pairs} pairs of nodes",
         )
 
 
@@ -266,7 +266,7 @@ def _no_way_to_a_server(directory: Directory) -> Iterator[Finding]:
             code="MESH-3341",
             severity="error" if are_all else "warning",
             text=f"no way leads to {_listed(lost)}, which {are} part of the control plane: "
-            f"there are more than {RELAYS_MAX} nodes between, or they pass nothing on",
+            f"there are more than {RELAYS_MAX} nodes in between, or they do not relay",
         )
 
 

@@ -351,7 +351,7 @@ class Void(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
     @property
     def reason(self) -> str:
         """Why, in words."""
-        return f"{len(self.clusters)} clusters were planned, and no one of them could form"
+        return f"{len(self.clusters)} clusters were planned, and none of them could form"
 
 
 Value = Claim | Started | Done | Abandon | Void

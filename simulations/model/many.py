@@ -39,7 +39,7 @@ LEAST = {
     "abandoned in slot done: its initialiser did not renew its lease": 20,
     "abandoned in slot done: its initialiser gave it up": 15,
     "gave up: it had no lease for s": 20,
-    "gave up: the control plane came no further for s": 12,
+    "gave up: the control plane made no progress for s": 12,
     "gave up: meshd there was stopped times before the cluster was formed": 6,
     "gave up: no other member was heard for s": 3,
     "gave up: etcd has a member that was not heard for s": 3,

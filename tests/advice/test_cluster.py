@@ -78,7 +78,7 @@ def test_names_that_are_wrong_are_left_out_or_taken_from_the_message() -> None:
 
     dead = SeatsWanted(remove=IDS[1], dead=True)
     error = refused(lambda: wished(network(1, 2, 3), FORMED, Charter(target=3), dead), "MESH-4022")
-    assert "leave --dead out" in error.fix
+    assert "drop --dead" in error.fix
     assert wished(network(1, 2, 3), FORMED, Charter(target=3), SeatsWanted(remove=IDS[1])).barred
 
 

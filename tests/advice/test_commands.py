@@ -68,7 +68,7 @@ def test_a_machine_without_a_daemon_is_started_as_the_message_says(
 @follows("MESH-7014", "MESH-7015", "MESH-7018")
 def test_who_names_nothing_is_shown_the_names(meshd: Meshd, daemon: FakeDaemon) -> None:
     fix = fix_in(meshd("node", "remove", "n7"), "MESH-7014")
-    name = fix.removeprefix("known are: ").split(", ")[0]
+    name = fix.removeprefix("known nodes: ").split(", ")[0]
     assert meshd("node", "remove", name, "--dry-run").code == 0
 
     ((*words,),) = typed(fix_in(meshd("ledger", "get", "genesis/9"), "MESH-7015"))

@@ -369,7 +369,7 @@ class FakeDaemon:
             return told[kind]
         if path.startswith(("/v1/explain/", "/v1/plan")):
             if path.endswith("=x9"):
-                return {"error": "'x9' names no node; known are: n1, n2"}
+                return {"error": "'x9' names no node; known nodes: n1, n2"}
             return PLAN if path.startswith("/v1/plan") else EXPLANATION
         key = path.partition("?key=")[2]  # For `ledger get`.
         entries = [one for one in ENTRIES if key in ("", one["key"].replace("/", "%2F"))]

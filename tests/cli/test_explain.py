@@ -42,7 +42,7 @@ def test_a_node_is_named_to_the_daemon_and_an_unknown_one_is_a_usage_error(
     assert daemon.requests[-1] == "/v1/explain/join?node=n2"
     ran = meshd("explain", "join", "x9")
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err == "error[MESH-7014]: 'x9' names no node\n  fix: known are: n1, n2\n"
+    assert ran.err == "error[MESH-7014]: 'x9' names no node\n  fix: known nodes: n1, n2\n"
 
 
 @pytest.mark.parametrize("arguments", [("way",), ("MESH-3102", "n2"), ("codes", "-o", "json")])

@@ -33,7 +33,7 @@ def test_a_prefix_of_several_nodes_is_a_usage_error_that_names_them(
     ran = meshd("ledger", "list", "--author", "n")
     assert ran.code == 2
     assert ran.err == ("error[MESH-7014]: 'n' names several nodes\n  fix: choose one of: n1, n2\n")
-    assert "known are: cell-1, n1, n2" in meshd("ledger", "list", "--author", "zz").err
+    assert "known nodes: cell-1, n1, n2" in meshd("ledger", "list", "--author", "zz").err
 
 
 def test_get_shows_the_value(meshd: Meshd, daemon: FakeDaemon) -> None:

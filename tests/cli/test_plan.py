@@ -38,7 +38,7 @@ def test_an_unknown_machine_is_a_usage_error_with_the_names(
 ) -> None:
     ran = meshd("plan", "--lose", "x9")
     assert (ran.code, ran.out) == (2, "")
-    assert ran.err == "error[MESH-7014]: 'x9' names no node\n  fix: known are: n1, n2\n"
+    assert ran.err == "error[MESH-7014]: 'x9' names no node\n  fix: known nodes: n1, n2\n"
 
 
 @pytest.mark.parametrize(

@@ -163,13 +163,13 @@ def test_a_machine_that_came_back_with_an_empty_disk_does_not_stand_in_its_own_w
     world.timeline.run_until(300.0)
     found = explain(node_in(world, index), GIVEN, "role", None)
     assert found.answer == "worker"
-    assert [one.text for one in found.causes if "is also that of" in one.text] == []
+    assert [one.text for one in found.causes if "is also used by" in one.text] == []
 
 
 def test_before_a_plan_only_voters_that_are_here_are_ranked() -> None:
     node = node_in(world_after(20.0, machines=2), 0)
     found = explain(node, GIVEN, "role", None)
-    assert cause(found, "ranking").text.endswith("and last the node id); 3 are needed")
+    assert cause(found, "ranking").text.endswith("then node id); 3 are needed")
     world = world_after(20.25, machines=2)  # One that no other test sees.
     node = node_in(world, 0)
     moment = world.machines[0].moment(world.timeline.now)
@@ -271,7 +271,7 @@ def test_a_port_that_a_firewall_closes_is_the_step_that_is_not_done() -> None:
 
 def test_words_that_fit_no_node_or_several_are_refused_with_those_that_exist() -> None:
     node = node_in(world_after(120.0, machines=3), 0)
-    with pytest.raises(NoSuchNode, match=r"'x9' names no node; known are: n1, n2, n3"):
+    with pytest.raises(NoSuchNode, match=r"'x9' names no node; known nodes: n1, n2, n3"):
         explain(node, GIVEN, "role", "x9")
     with pytest.raises(NoSuchNode, match=r"'n' names several nodes; choose one of: n1, n2, n3"):
         explain(node, GIVEN, "role", "n")
@@ -334,9 +334,10 @@ def test_before_a_cluster_has_formed_the_lease_says_how_long_k3s_may_run_and_who
         said[lease.role] = cause(explain(node, given, "genesis", None), "lease").text
     assert sorted(said) == ["initialiser", "member"]
     assert re.fullmatch(
-        r"k3s here may run \d+ s more; let run on by n\d \(asked \d+ s ago\).*", said["initialiser"]
+        r"k3s here may run for another \d+ s; lease renewed by n\d \(asked \d+ s ago\).*",
+        said["initialiser"],
     )
-    assert re.fullmatch(r"k3s here may run \d+ s more, as n\d shares it", said["member"])
+    assert re.fullmatch(r"k3s here may run for another \d+ s, as n\d shares it", said["member"])
 
 
 def test_a_generation_that_was_given_up_says_why_and_who_ranks_last_for_it() -> None:

@@ -88,7 +88,7 @@ def test_a_relayed_way_is_shown_hop_by_hop_with_what_its_own_address_answered(no
     said = text(node, Given(contacts=(BEHIND,)), "n3")
     assert said.startswith("n3: is reached from n0: relay n1, because")
     for part in (
-        "23.4 ms there and back",
+        "23.4 ms end to end",
         "n0 to n1: 4.0 ms",
         "n1 to n3: up to 20 ms, as it says",
         "/ip4/192.168.1.2/tcp/7946: no answer",
@@ -144,7 +144,7 @@ def test_where_no_way_leads_it_is_said_who_relays(node: Node) -> None:
     look(node, 20.0)
     said = text(node, Given(contacts=(BEHIND,)), "n3")
     assert "n3: cannot be reached from n0" in said
-    assert "none with at most 3 relays; these pass connections on: n0, n1, n2" in said
+    assert "none with at most 3 relays; these nodes relay: n0, n1, n2" in said
 
 
 def test_for_itself_a_node_sums_up_how_it_reaches_everybody(node: Node) -> None:
@@ -152,7 +152,7 @@ def test_for_itself_a_node_sums_up_how_it_reaches_everybody(node: Node) -> None:
     said = text(node, Given(), None)
     assert "n0: reaches 2 nodes directly and 1 node through relays" in said
     assert "n3: relay n1" in said
-    assert "this node passes connections of others on" in said
+    assert "this node relays connections for others" in said
 
 
 def test_status_counts_the_connections_that_a_node_passes_on(node: Node) -> None:

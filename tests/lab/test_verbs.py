@@ -156,7 +156,7 @@ def test_a_node_explains_its_role_its_way_and_the_address_with_places_and_record
 
     def has_all() -> bool:
         own = explained(formed, "join")
-        is_so = own["synchronised"]["text"].startswith("with n1, n3: all they held is here")
+        is_so = own["synchronised"]["text"].startswith("with n1, n3: nothing is missing")
         return is_so and all(cause["fulfilled"] for subject, cause in own.items() if subject)
 
     formed.wait_until("what n1 and n3 hold to be at n2", has_all)

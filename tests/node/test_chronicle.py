@@ -22,7 +22,7 @@ def test_a_move_of_the_virtual_address_is_noted_once_with_both_names() -> None:
         Note(kind="vip_held", text="the virtual address is served by n1", nodes=people.IDS[1:2]),
         Note(
             kind="vip_moved",
-            text="the virtual address is served by n2, before by n1",
+            text="the virtual address is served by n2, previously by n1",
             nodes=(people.IDS[2], people.IDS[1]),
         ),
     ]
@@ -68,7 +68,7 @@ def test_k3s_that_was_ready_is_not_said_to_start() -> None:
     ready = K3sObserved(state="ready")
     lost = K3sObserved(state="starting", waiting_for="etcd has lost its majority")
     (note,) = k3s_notes(ready, lost)
-    assert note.text == "k3s on this node is not ready now: etcd has lost its majority"
+    assert note.text == "k3s on this node is no longer ready: etcd has lost its majority"
     (note,) = k3s_notes(None, K3sObserved(state="starting"))
     assert note.text == "k3s on this node is starting"
 

@@ -175,7 +175,7 @@ def test_a_clock_that_begins_on_the_day_of_its_image_is_refuted_by_what_most_hav
 
 
 def test_a_clock_before_meshd_was_built_is_refuted_too() -> None:
-    assert "365 days behind the day of its meshd" in (
+    assert "365 days behind meshd's build date" in (
         unset(built_ms=NOW_MS).refute(NOW_MS - YEAR_MS) or ""
     )
 

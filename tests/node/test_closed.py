@@ -91,7 +91,7 @@ def test_machines_that_are_closed_alike_are_one_finding() -> None:
     assert item.severity == "warning"
     assert item.fix == (
         "open TCP 2379, 2380, 6443, 7946 and 10250, UDP 7946 and 8472 on n0 and n1 for "
-        "10.0.0.0/24, in the firewall there or in what is in between"
+        "10.0.0.0/24, in the firewall there or on the way to it"
     )
 
 

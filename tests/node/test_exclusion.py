@@ -89,7 +89,7 @@ def test_who_is_made_up_after_the_others_were_named_stops_nobody() -> None:
 
 
 def test_in_an_open_network_it_would_make_no_difference() -> None:
-    with pytest.raises(MeshdError, match="no number of machines") as caught:
+    with pytest.raises(MeshdError, match="no fixed size") as caught:
         propose_exclusion(
             ghosts(5),
             Standing(),

@@ -102,7 +102,9 @@ def test_an_only_server_that_still_answers_may_take_its_new_address() -> None:
     alone = Standing(plan=people.plan(2), started=True, formed=True)
     found = propose_reset(moved(2, 3), alone, api_answers=True, confirm_dead=(), readdress=True)
     assert [seat.node_ip for seat in found.seats] == ["10.1.0.2"]
-    assert refusal(network(2), answers=True, standing=alone).startswith("MESH-4035 no server")
+    assert refusal(network(2), answers=True, standing=alone).startswith(
+        "MESH-4035 none of the reachable"
+    )
 
 
 @pytest.mark.parametrize(

@@ -68,7 +68,7 @@ def test_whoever_passes_on_most_connections_is_told() -> None:
             for peer in others[number + 1 :]
         )
     assert codes(directory) == {
-        "MESH-3343": "this node passes on the connections of 6 of 10 pairs of nodes"
+        "MESH-3343": "this node relays the connections of 6 of 10 pairs of nodes"
     }
     directory[ME].neighbours = ()
     assert codes(directory) == {}

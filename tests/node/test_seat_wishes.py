@@ -69,7 +69,7 @@ def test_only_the_silent_are_dead() -> None:
 
 def test_a_server_that_the_majority_needs_stays() -> None:
     said, _ = refusal(network(1, 3), SeatsWanted(remove=N1))
-    assert said.endswith("cannot do without n1: of the other servers 1 work, and 2 must")
+    assert said.endswith("cannot do without n1: it needs 2 of the other servers to work, and has 1")
     alone = replace(FORMED, plan=people.plan(0))
     assert refusal(network(3), SeatsWanted(remove=people.IDS[0]), alone)[0].startswith("MESH-4043")
 

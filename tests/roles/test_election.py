@@ -160,8 +160,7 @@ def test_no_plan_has_ipv4_and_ipv6_addresses() -> None:
     plan = elected([one, two, late])
     assert isinstance(plan, Wait)
     assert plan.text == (
-        "2 of 3 servers found (n1, n2); n3: its address fd00::13 is IPv6, and not IPv4 as that "
-        "of n1, n2"
+        "2 of 3 servers found (n1, n2); n3: its address fd00::13 is IPv6, unlike n1, n2 (IPv4)"
     )
     found = elected([one, two, late, other])
     assert isinstance(found, ClusterPlan)
@@ -181,9 +180,9 @@ def test_two_servers_with_one_address_are_both_refused_and_named() -> None:
     found, *reasons = plan.text.split("; ")
     assert found == "1 of 3 servers found (n4)"
     assert sorted(reasons) == [
-        "n1: its address 10.0.2.15 is also that of n2, n3",
-        "n2: its address 10.0.2.15 is also that of n1, n3",
-        "n3: its address 10.0.2.15 is also that of n1, n2",
+        "n1: its address 10.0.2.15 is also used by n2, n3",
+        "n2: its address 10.0.2.15 is also used by n1, n3",
+        "n3: its address 10.0.2.15 is also used by n1, n2",
     ]
 
 
@@ -224,7 +223,7 @@ def test_a_refusal_names_its_reason() -> None:
         ({"wish": "worker"}, "its role is set to worker"),
         (
             {"apart": frozenset(one.node for one in four()[:2])},
-            "no direct path joins it with n1, n2, only relays do",
+            "it reaches n1, n2 only through relays",
         ),
         ({"memory_mib": 1842}, "1842 MiB of memory, a server needs 1843"),
         ({"may_vote": False}, "its token does not allow it to vote"),
@@ -248,9 +247,7 @@ def test_too_few_servers_are_counted_and_the_refused_are_named() -> None:
     one, two, three, _ = four()
     plan = elected(part([one, two, three], (1, 3)))
     assert isinstance(plan, Wait)
-    assert plan.text == (
-        "2 of 3 servers found (n1, n2); n3: no direct path joins it with n1, only relays do"
-    )
+    assert plan.text == ("2 of 3 servers found (n1, n2); n3: it reaches n1 only through relays")
 
 
 def part(candidates: list[Candidate], *pairs: tuple[int, int]) -> list[Candidate]:
@@ -286,7 +283,7 @@ def test_of_two_equally_large_groups_of_settings_that_of_the_best_ranked_counts(
 
 def test_an_unknown_node_is_called_unknown() -> None:
     said = rank(four(), control_plane=3).explain(signer_of(77).node_id, control_plane=3)
-    assert said == "not a candidate: nothing is known of it"
+    assert said == "not a candidate: nothing is known about it"
 
 
 def test_equal_candidates_elect_equally_whatever_the_hash_seed() -> None:
@@ -327,7 +324,7 @@ def test_a_server_that_stands_alone_gets_no_others_behind_relays() -> None:
     assert plan.initialiser == here[0].node
     found = rank_spares(plan, chosen)
     assert [one.name for one in found.eligible] == ["n5"]
-    assert {*found.refused.values()} == {"no direct path joins it with n1, only relays do"}
+    assert {*found.refused.values()} == {"it reaches n1 only through relays"}
 
 
 def test_who_says_that_the_node_of_another_machine_is_his_gets_no_seat() -> None:

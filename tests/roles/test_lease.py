@@ -184,7 +184,7 @@ def test_only_the_initialiser_speaks_for_itself() -> None:
     assert forming is not None
     forged = forming._write(Released, bytes(16))
     give(table, 2, 3, forged.frame)
-    assert table.rejected == [(3, "speaks for the initialiser and is not it")]
+    assert table.rejected == [(3, "speaks as the initialiser, which it is not")]
     assert not lease(table, 3).released
 
 

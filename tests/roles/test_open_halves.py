@@ -101,7 +101,7 @@ def test_halves_that_met_before_either_formed_begin_the_next_generation_as_one(
         assert one.problems == ()
         assert one.rivals == ()
         assert [past.reason for past in one.history] == [
-            "2 clusters were planned, and no one of them could form"
+            "2 clusters were planned, and none of them could form"
         ]
     assert table.rejected == []
 

@@ -172,7 +172,7 @@ def test_it_gives_up_when_it_takes_too_long_and_later_generations_have_longer() 
     pass_time(table, 179.0)
     assert lease(table, 1).gave_up is None
     pass_time(table, 2.0)
-    assert lease(table, 1).gave_up == "the control plane came no further for 180 s"
+    assert lease(table, 1).gave_up == "the control plane made no progress for 180 s"
     stop_k3s(table, 1)
     pass_time(table, 10.0)
     second = state(table, 2)
@@ -181,7 +181,7 @@ def test_it_gives_up_when_it_takes_too_long_and_later_generations_have_longer() 
     pass_time(table, 300.0)
     assert lease(table, starter).gave_up is None
     pass_time(table, 62.0)
-    assert lease(table, starter).gave_up == "the control plane came no further for 360 s"
+    assert lease(table, starter).gave_up == "the control plane made no progress for 360 s"
 
 
 def test_each_new_step_of_the_control_plane_gives_it_more_time_and_none_counts_twice() -> None:
@@ -210,7 +210,7 @@ def test_each_new_step_of_the_control_plane_gives_it_more_time_and_none_counts_t
         assert lease(table, 1).gave_up is None
         say(**step)
     pass_time(table, 25.0)
-    assert lease(table, 1).gave_up == "the control plane came no further for 180 s"
+    assert lease(table, 1).gave_up == "the control plane made no progress for 180 s"
 
 
 def test_k3s_gains_time_by_what_it_waits_for_and_not_for_ever() -> None:
@@ -222,7 +222,7 @@ def test_k3s_gains_time_by_what_it_waits_for_and_not_for_ever() -> None:
         reading = K3sReading(cluster_id=plan.cluster_id, waits_for=f"thing {number}")
         table.perform(1, table.machines[1].observe(reading, Instant(table.now)))
         pass_time(table, 170.0 if number < WAITS_MAX else 15.0)
-    assert lease(table, 1).gave_up == "the control plane came no further for 180 s"
+    assert lease(table, 1).gave_up == "the control plane made no progress for 180 s"
 
 
 def test_it_says_so_only_once_its_own_k3s_is_down_and_the_members_are() -> None:

@@ -48,12 +48,12 @@ class Node:
 
     def explanation_json(self, topic: str, wanted: str | None) -> bytes:
         if wanted == "nobody":
-            raise NoSuchNode("'nobody' names no node; known are: n1")
+            raise NoSuchNode("'nobody' names no node; known nodes: n1")
         return json.dumps({"kind": "Explanation", "topic": topic, "node": wanted}).encode()
 
     def forecast_json(self, lose: Sequence[str], *, add: int, control_plane: int | None) -> bytes:
         if "nobody" in lose:
-            raise NoSuchNode("'nobody' names no node; known are: n1")
+            raise NoSuchNode("'nobody' names no node; known nodes: n1")
         return json.dumps({"lose": lose, "add": add, "control_plane": control_plane}).encode()
 
     def ledger_rows(self, *, author: str | None, prefix: str | None) -> list[dict[str, object]]:
@@ -101,7 +101,7 @@ class Operable:
 
     async def exclude(self, wanted: ExcludeWanted) -> dict[str, object]:
         if wanted.nodes == ("x9",):
-            raise NoSuchNode("'x9' names no node; known are: n1")
+            raise NoSuchNode("'x9' names no node; known nodes: n1")
         return {"changed": wanted.nodes}
 
     async def change_seats(self, wanted: SeatsWanted) -> dict[str, object]:
@@ -332,7 +332,7 @@ async def test_explanations_are_asked_for_by_topic_and_node(client: httpx.AsyncC
     assert (await client.get("/v1/explain/role")).json()["node"] is None
     unknown = await client.get("/v1/explain/vip", params={"node": "nobody"})
     assert unknown.status_code == 404
-    assert unknown.json() == {"error": "'nobody' names no node; known are: n1"}
+    assert unknown.json() == {"error": "'nobody' names no node; known nodes: n1"}
     assert (await client.get("/v1/explain/weather")).status_code == 404
 
 
