@@ -34,14 +34,11 @@ from meshd.k3s.seats import Written
 from meshd.mesh.keyring import Keyring
 from meshd.mesh.keys import derive_keys
 from meshd.node import Node, check_asked, enrol, without
-from meshd.node.enrolment import Enrolment
-from roles.roll import ROLL, Records, Roll, marks_of, of_roll, roll_in
+from meshd.node.enrolment import Enrolment, refuse_at_once
+from roles.roll import ROLL, Records, Roll, of_roll, roll_in
 
 TRIES_MAX = 5
 """So often what somebody else wrote meanwhile is read again."""
-
-AT_ONCE_S = 10.0
-"""Who wants to replace a token that is younger has hardly seen that somebody did."""
 
 TAKEN_WITHIN_S = 5.0
 """The command gives up after 10 s; the new token holds by then, in the ledger or not."""
@@ -208,8 +205,8 @@ class Tokens:
                 charter = without(node.directory, plan, charter, stolen)
             if dry_run:
                 return {**shown, "token": None}
-            self._refuse_at_once(written)
-            made = self._make(enrolment, shown, stolen)
+            refuse_at_once(node.roll, written, self._read_moment().wall_ms)
+            made = self._make(enrolment, shown)
             older = of_roll(records)
             others = [one for one in records if one not in older]
             step = replace(found.swap, charter=charter, records=(*made.records, *others))
@@ -223,36 +220,12 @@ class Tokens:
             await self._driver.give(Enrolled(made.records))
         return made.answer
 
-    def _refuse_at_once(self, written: Roll | None) -> None:
-        """Refuse to replace a token that somebody else has just made."""
-        known = self._driver.node.roll
-        newest = max(filter(None, (written, known)), key=lambda one: one.number, default=None)
-        if newest is None:
-            return
-        ago_s = (self._read_moment().wall_ms - newest.at_ms) / 1000
-        is_news = known is None or newest.number > known.number
-        if is_news or abs(ago_s) < AT_ONCE_S:
-            raise MeshdError(
-                "MESH-4052",
-                f"{newest.by} replaced the token {max(ago_s, 0.0):.0f} s ago; nothing was done",
-                fix="`meshd token show` prints the new one; if that is to be replaced, too, "
-                "run this again in some seconds",
-            )
-
-    def _make(self, enrolment: Enrolment, shown: dict[str, object], stolen: NodeId | None) -> Made:
+    def _make(self, enrolment: Enrolment, shown: dict[str, object]) -> Made:
         """Make a new token, and the roll that comes with it."""
         node = self._driver.node
-        unsecured = {*node.unsecured, *(one for one in node.served if one == stolen)}
         key, copies, secret = self._keyring.renewed(enrolment.stay)
-        roll = Roll(
-            number=enrolment.number,
-            key=key,
-            members=marks_of(enrolment.stay),
-            out=marks_of(node.served - enrolment.stay.keys()),
-            by=node.directory.name(node.me),
-            at_ms=self._read_moment().wall_ms,
-            stolen=tuple(sorted(unsecured)) or msgspec.UNSET,
-        )
+        wall_ms = self._read_moment().wall_ms
+        roll = enrolment.roll(key, served=node.served, unsecured=node.unsecured, at_ms=wall_ms)
         network = replace(
             self._settings.network, secret=secret, epoch=roll.number, limits=None, beacon=b""
         )

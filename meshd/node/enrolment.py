@@ -9,15 +9,20 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 
+import msgspec
+
 from ledger import NodeId
 from meshd.errors import MeshdError, NotPermitted, UsageError
 from meshd.node.directory import Directory, Known
 from meshd.node.orders import Standing
 from roles import ClusterPlan, Finding
-from roles.roll import MEMBERS_MAX, NUMBER_MAX, Roll
+from roles.roll import MEMBERS_MAX, NUMBER_MAX, Roll, marks_of
 
 ROLL_PROTOCOL = 5
 """`protocol_max` of programs that keep to a roll."""
+
+AT_ONCE_S = 10.0
+"""Who wants to replace a token that is younger has hardly seen that somebody did."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -29,12 +34,31 @@ class Enrolment:
         stay: each with its public sealing key, in the order of their names.
         left_out: who is known and does not stay, and why.
         older: names of machines whose meshd keeps to no roll.
+        by: name of this server.
+        stolen: who is shut out.
     """
 
     number: int
     stay: Mapping[NodeId, bytes]
     left_out: Mapping[NodeId, str]
-    older: tuple[str, ...] = ()
+    older: tuple[str, ...]
+    by: str
+    stolen: NodeId | None
+
+    def roll(
+        self, key: NodeId, *, served: frozenset[NodeId], unsecured: Collection[NodeId], at_ms: int
+    ) -> Roll:
+        """Return the roll for the token with that key; `served` ever had a seat."""
+        stolen = {*unsecured, *(one for one in served if one == self.stolen)}
+        return Roll(
+            number=self.number,
+            key=key,
+            members=marks_of(self.stay),
+            out=marks_of(served - self.stay.keys()),
+            by=self.by,
+            at_ms=at_ms,
+            stolen=tuple(sorted(stolen)) or msgspec.UNSET,
+        )
 
 
 def enrol(
@@ -89,7 +113,29 @@ def enrol(
         if before >= NUMBER_MAX:
             what = f"the token was replaced {before} times, and cannot be once more"
         raise MeshdError("MESH-4052", what, fix="make a new cluster with a new token")
-    return Enrolment(number=before + 1, stay=stay, left_out=left_out, older=older)
+    by = directory.name(directory.me)
+    return Enrolment(
+        number=before + 1, stay=stay, left_out=left_out, older=older, by=by, stolen=stolen
+    )
+
+
+def refuse_at_once(followed: Roll | None, written: Roll | None, wall_ms: int) -> None:
+    """Refuse to replace a token that somebody else has just made.
+
+    Raises:
+        MeshdError: it is seconds old, or this node has not heard of it yet.
+    """
+    newest = max(filter(None, (written, followed)), key=lambda one: one.number, default=None)
+    if newest is None:
+        return
+    ago_s = (wall_ms - newest.at_ms) / 1000
+    if followed is None or newest.number > followed.number or abs(ago_s) < AT_ONCE_S:
+        raise MeshdError(
+            "MESH-4052",
+            f"{newest.by} replaced the token {max(ago_s, 0.0):.0f} s ago; nothing was done",
+            fix="`meshd token show` prints the new one; if that is to be replaced, too, "
+            "run this again in some seconds",
+        )
 
 
 def check_asked(directory: Directory, standing: Standing) -> ClusterPlan:

@@ -19,19 +19,20 @@ from simulations.model.holder import Etcd
 from simulations.model.machine import Machine
 from simulations.model.world import World
 
-_LOOK_EVERY_S = 5.0
 
-
-def missing(world: World, *, ledgers_differ: bool = False) -> Iterator[str]:
+def missing(
+    world: World, *, ledgers_differ: bool = False, among: Sequence[Machine] = ()
+) -> Iterator[str]:
     """Yield what one cluster still lacks: roles, k3s, words, equal ledgers, one plan.
 
     Args:
         world: to be looked at.
         ledgers_differ: whether ledgers may.
+        among: the machines that belong to it, if not all do.
     """
     roots: set[bytes] = set()
     plans: set[str] = set()
-    for machine in world.machines:
+    for machine in among or world.machines:
         if machine.lost:
             continue
         node, name = machine.peer, machine.facts.name
@@ -60,6 +61,8 @@ class SeededFault:
     after: str
     """What that is called."""
 
+    look_every_s = 5.0
+
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = Random(f"{self.after.rpartition(' ')[2]} {world.scenario.seed}")
@@ -76,9 +79,12 @@ class SeededFault:
         until = self._world.timeline.now + within_s
         while not condition():
             if self._world.timeline.now >= until:
-                lacks = "; ".join(missing(self._world))
+                lacks = "; ".join(self._lacks())
                 raise Violation(f"after {self.after}: no sign of {what}: {lacks}")
-            self._run(_LOOK_EVERY_S)
+            self._run(self.look_every_s)
+
+    def _lacks(self) -> Iterator[str]:
+        return missing(self._world)
 
 
 WHOLE_S = 1200.0

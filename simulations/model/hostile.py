@@ -1,9 +1,9 @@
 """A machine that holds the token and follows no rule: what it runs in place of meshd.
 
 It raises ballots as fast as it is let, refuses everybody, proves decisions with keys of its own
-making, and sends bytes that mean nothing. It never lies about a vote that others count: what that
-can do is no secret (docs/explanation/security.md), and no limit ends it. Its frames are written
-with plain MessagePack, as a stranger's program would.
+making, and sends bytes that mean nothing. If a roll left it out, it writes one of its own. It never
+lies about a vote that others count: what that can do is no secret (docs/explanation/security.md),
+and no limit ends it. Its frames are written with plain MessagePack, as a stranger's program would.
 """
 
 from __future__ import annotations
@@ -22,6 +22,9 @@ HEIGHTS = (2**20, 2**24, 2**30, ROUND_MAX)
 
 INVENTED = 1000
 """The keys of nobody begin here."""
+
+_AFTER_ALL = 100_000
+"""An entry with this number replaces what its machine wrote while it was honest."""
 
 
 class Hostile:
@@ -53,17 +56,24 @@ class Hostile:
         return effects
 
     def _introduce(self, peer: NodeId) -> Effect:
-        """Say who this is, as every member does."""
-        facts = msgspec.structs.replace(self._boot.facts, memory_mib=1)
-        entry = sign_entry(
-            self._signer,
-            network=self._boot.network_id,
-            key=f"node/{self._signer.node_id}/facts",
-            seq=1,
-            stamp_ms=self._boot.now.wall_ms,
-            value=msgspec.msgpack.encode(facts),
-        )
-        push = b"\x01" + msgspec.msgpack.encode([6, [encode_entry(entry)]])
+        """Say who this is, as every member does; if it was left out, also who stays."""
+        boot = self._boot
+        facts = msgspec.structs.replace(boot.facts, memory_mib=1)
+        said = {f"node/{self._signer.node_id}/facts": msgspec.msgpack.encode(facts)}
+        if boot.forged:
+            said["keyring/0"] = boot.forged
+        entries = [
+            sign_entry(
+                self._signer,
+                network=boot.network_id,
+                key=key,
+                seq=seq,
+                stamp_ms=boot.now.wall_ms,
+                value=value,
+            )
+            for seq, (key, value) in enumerate(said.items(), _AFTER_ALL if boot.entries else 1)
+        ]
+        push = b"\x01" + msgspec.msgpack.encode([6, [encode_entry(one) for one in entries]])
         return Send(peer, Channel.LEDGER, push)
 
     def _hear(self, peer: NodeId, frame: bytes) -> list[Effect]:

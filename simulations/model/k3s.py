@@ -56,15 +56,19 @@ class Caretaker:
         self._seen_at = float("-inf")
         self._version = 0  # Of the charter at that look.
 
-    def look(self, etcd: Etcd, plan: ClusterPlan | None) -> None:
-        """Tell the daemon what there is to see, if this server has the Lease."""
+    def look(self, etcd: Etcd, order: ClusterOrder, newest: ClusterOrder | None) -> None:
+        """Tell the daemon what there is to see, if this server has the Lease.
+
+        A server that the newest order calls shut out counts as dead, whatever it answers.
+        """
         site, me, now = self._site, self._host.machine, self._site.timeline.now
-        if (
-            plan is None
-            or not site.reports.is_up(me)
-            or (etcd.carer != me and now < etcd.cared_until)
-        ):
+        seated = newest.belonging.seated if newest is not None and newest.belonging else ()
+        shut_out = [one.host for one in site.services if one.host.node in seated]
+        may_take = etcd.carer in (me, *(host.machine for host in shut_out))
+        plan = order.plan
+        if plan is None or not site.reports.is_up(me) or not (may_take or now >= etcd.cared_until):
             return
+        out = {host.node_name for host in shut_out}
         unbroken = etcd.carer == me and now - self._seen_at <= LEASE_S
         etcd.carer, etcd.cared_until = me, now + LEASE_S
         self._seen_at, self._version = now, etcd.version
@@ -83,11 +87,13 @@ class Caretaker:
                 records=etcd.records,
                 members=tuple(self._members(etcd)),
                 nodes=frozenset(here) | names,
-                ready=frozenset(name for name, one in here.items() if one.ready),
+                ready=frozenset(name for name, one in here.items() if one.ready) - out,
                 labelled=frozenset(),
-                answering=frozenset(answering),
+                answering=frozenset(answering - out),
                 silent=frozenset(
-                    name for name in names if name not in here or not self._reaches(here[name])
+                    name
+                    for name in names
+                    if name in out or name not in here or not self._reaches(here[name])
                 ),
                 unbroken=unbroken,
             ),
@@ -341,6 +347,11 @@ class K3s(Holder):
         """What the daemon is to bring k3s to."""
         return self._daemon.order
 
+    @property
+    def takes_writes(self) -> bool:
+        """Whether its API answers, and etcd has its majority."""
+        return self.ready and self.data is not None and self._writable(self.data)
+
     def apply(self, order: ClusterOrder) -> None:
         """Let the daemon bring k3s to the order."""
         self._daemon.apply(order)
@@ -348,7 +359,7 @@ class K3s(Holder):
 
     def tend(self, step: Deeds) -> None:
         """Do a step about the seats, unless what it rests on has changed."""
-        if self.ready and self.data is not None and self._writable(self.data):
+        if self.takes_writes and self.data is not None:
             self._caretaker.tend(self.data, step)
 
     def begin_reset(self, reset: Reset) -> None:
@@ -463,7 +474,7 @@ class K3s(Holder):
         may = not self.ready_never and now >= self._ready_at
         self.ready = machine in etcd.voters and writable and may
         if self.ready and order.formed:
-            self._caretaker.look(etcd, order.plan)
+            self._caretaker.look(etcd, order, self.order)
 
     def _initialise(self, plan: ClusterPlan) -> None:
         uid = f"{self._site.rng.getrandbits(64):016x}"

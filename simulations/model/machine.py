@@ -130,8 +130,9 @@ class MemoryDisk:
         self.votes[row] = held[: rng.randrange(len(held))]
 
     def _commit(self, change: Persist) -> None:
-        for register in [one for one in self.entries if one[0] in change.forgotten]:
-            del self.entries[register]
+        if change.forgotten:
+            for register in [one for one in self.entries if one[0] in change.forgotten]:
+                del self.entries[register]
         for entry in change.entries:
             self.entries[entry.author, entry.key] = encode_entry(entry)
         self.votes.update(change.votes)
@@ -163,6 +164,7 @@ class PeerStart:
     entries: tuple[bytes, ...]
     votes: tuple[tuple[str, bytes], ...]
     hostile: bool = False
+    forged: bytes = b""
     repair_after_s: float = 600.0
     network_id: str = NETWORK_ID
 
@@ -183,7 +185,7 @@ class Strategy:
     decides: bool = True  # Keeps a decision log that orders and starts are checked against.
 
 
-@dataclass(slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True, eq=False)
 class Machine:
     """One machine in the course of a run."""
 
@@ -206,10 +208,13 @@ class Machine:
     booted_at: float = 0.0  # When the daemon began its life.
     wall_offset_ms: int = 0
     clock_set_at: float = float("-inf")
+    deadline: float = 0.0  # Of its daemon, after the last event; by its own clock.
     wake_at: float = float("inf")
     roll: Roll | None = None  # By which its mesh lets others in.
     given: Given = ()  # Who came with limits, as it knows.
     guest: bytes = b""  # The ticket of its own token with limits, until it has the newest secret.
+    forged: bytes = b""  # The roll that it writes, if it was left out and follows no rule.
+    doomed: tuple[int, float] | None = None  # It loses power after so many effects, for so long.
     sees: dict[int, int] = field(default_factory=dict)  # Machine -> life that is connected.
     routes: dict[int, tuple[int, ...]] = field(default_factory=dict)  # Of those, over relays.
 
@@ -224,7 +229,7 @@ class Machine:
     def moment(self, now: float) -> Moment:
         """Return the time by this machine's clocks."""
         return Moment(
-            at=Instant(self.boottime(now)),
+            at=Instant((now - self.powered_at) * self.rate),
             wall_ms=max(0, EPOCH_MS + round(now * 1000) + self.wall_offset_ms),
         )
 
@@ -305,6 +310,7 @@ def boot_of(machine: Machine, bounds: Bounds, now: float, rng: Random) -> PeerSt
         entries=entries,
         votes=votes,
         hostile=machine.spec.hostile,
+        forged=machine.forged,
         repair_after_s=machine.spec.repair_after_s,
     )
 

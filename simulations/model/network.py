@@ -9,7 +9,6 @@ import heapq
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
 from random import Random
 
 
@@ -73,8 +72,9 @@ class SimulatedNetwork:
 
     def passes(self, source: int, target: int) -> bool:
         """Whether frames from `source` reach `target` at present."""
-        closed = self._closed[source][target] or self._mesh_closed[source][target]
-        return not (closed or self._is_cut(source, target))
+        if self._closed[source][target] or self._mesh_closed[source][target]:
+            return False
+        return not (self._pair_until and self._is_cut(source, target))
 
     def meshes(self, one: int, other: int) -> bool:
         """Whether meshd on the two can have a connection: both directions are open."""
@@ -101,7 +101,7 @@ class SimulatedNetwork:
     def connects(self, one: int, other: int) -> bool:
         """Whether etcd and k3s on the two can: a cut may close meshd's port alone."""
         closed = self._closed[one][other] or self._closed[other][one]
-        return not (closed or self._is_cut(one, other))
+        return not (closed or (self._pair_until and self._is_cut(one, other)))
 
     def _is_cut(self, one: int, other: int) -> bool:
         pair = (one, other) if one < other else (other, one)
@@ -136,7 +136,7 @@ class SimulatedNetwork:
         self, delay_s: float, hops: Sequence[int], deliver: Callable[[], None]
     ) -> None:
         def arrive() -> None:
-            if all(self.passes(near, far) for near, far in pairwise(hops)):
+            if all(map(self.passes, hops, hops[1:])):
                 deliver()
 
         self._timeline.after(delay_s, arrive)

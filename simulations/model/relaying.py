@@ -15,7 +15,7 @@ from meshd.events import Connected
 from meshd.node import Node
 from meshd.schema import RELAYS_MAX, Way
 from simulations.model.checkers import Checkers, Violation
-from simulations.model.machine import Machine
+from simulations.model.machine import Machine, are_linked
 from simulations.model.network import SimulatedNetwork, Timeline
 
 DEAD_FOR_S = 10.0
@@ -80,8 +80,15 @@ class Relaying:
         """Whether all relays are up, and have direct links with their neighbours on the way."""
         relays = [self._machines[relay] for relay in hops[1:-1]]
         return all(relay.peer is not None and not relay.asleep for relay in relays) and all(
-            self._network.meshes(near, far) for near, far in pairwise(hops)
+            self._meshes(near, far) for near, far in pairwise(hops)
         )
+
+    def _meshes(self, one: int, other: int) -> bool:
+        """Whether the two can have a direct link, and let each other in."""
+        return self._network.meshes(one, other) and self._admit(one, other)
+
+    def _admit(self, one: int, other: int) -> bool:
+        return are_linked(self._machines[one], self._machines[other], self._timeline.now)
 
     def connected(self, machine: Machine, other: Machine, hops: Hops) -> Connected:
         """Return what a node is told of a new link."""
@@ -119,11 +126,10 @@ class Relaying:
 
     def _look(self) -> None:
         self._timeline.after(1.0, self._look)
-        reached = {index: set(self._reached_from(index)) for index in range(len(self._machines))}
         for machine in self._machines:
             for other in self._machines:
                 pair = machine.spec.index, other.spec.index
-                if pair[1] not in reached[pair[0]] or not _takes_for_dead(machine, other):
+                if not (_takes_for_dead(machine, other) and self._can_reach(*pair)):
                     self._dead_since.pop(pair, None)
                 elif self._timeline.now - self._dead_since.setdefault(pair, self._timeline.now) > (
                     DEAD_FOR_S
@@ -134,15 +140,18 @@ class Relaying:
                     )
         self._check_seats()
 
+    def _can_reach(self, start: int, end: int) -> bool:
+        return self._admit(start, end) and end in self._reached_from(start)
+
     def _reached_from(self, start: int) -> Iterator[int]:
         """Yield whom a machine can reach over 3 relays at the most."""
-        up = [m.spec.index for m in self._machines if m.peer is not None and not m.asleep]
+        up = [m.spec.index for m in self._machines if isinstance(m.peer, Node) and not m.asleep]
         ring, seen = [start] if start in up else [], {start}
         for _ in range(RELAYS_MAX + 1):
             ring = [
                 far
                 for far in up
-                if far not in seen and any(self._network.meshes(near, far) for near in ring)
+                if far not in seen and any(self._meshes(near, far) for near in ring)
             ]
             seen.update(ring)
             yield from ring

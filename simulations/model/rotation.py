@@ -1,50 +1,405 @@
-"""The token is replaced, as a server does it."""
+"""The token is replaced, as a server does it; and what goes wrong meanwhile, drawn from the seed.
+
+Afterwards all members must work together and follow the newest roll, and nobody else may have a
+link with them. `simulations.model.members` judges each step.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import replace
 
 import msgspec
 
 from ledger import NodeId
-from meshd.events import Enrolled
-from meshd.node import Node, enrol
-from roles.roll import ROLL, Roll, marks_of, roll_in
-from simulations.model.machine import TOKENS, Machine, signer_of
+from meshd.errors import MeshdError
+from meshd.events import Enrolled, FactsObserved
+from meshd.node import Node, enrolment, without
+from roles.repair_view import Charter
+from roles.roll import ROLL, Records, Roll, marks_of, roll_in
+from simulations.model.checkers import Violation
+from simulations.model.disaster import SeededFault, missing
+from simulations.model.faults import lose, wipe
+from simulations.model.hostile import INVENTED
+from simulations.model.machine import TOKENS, Machine, signer_of, ticket_of
 from simulations.model.world import World
 
+SPREAD_S = 120.0
+"""So long until all that run follow a roll, also if its author lost its power before the ledger."""
 
-def rotate(
-    world: World, machine: Machine, *, without: Collection[NodeId] = (), dies: bool = False
-) -> bool:
-    """Replace the token on a server; return whether the cluster took the roll.
+WHOLE_S = 600.0
+"""So long until all is well after the last fault, a new server in a stolen one's place included."""
+
+CHANCES = {
+    "older meshd": 0.1,
+    "left out": 0.9,
+    "a server, beside workers": 0.15,
+    "a server, without workers": 0.7,
+    "thief is faster": 0.3,
+    "off": 0.3,
+    "cut": 0.2,
+    "cut for meshd alone": 0.5,
+    "power fails": 0.2,
+    "before the ledger": 0.5,
+    "two at once": 0.3,
+    "twice": 0.15,
+    "stranger": 0.5,
+    "no rule": 0.9,
+    "thief is heard first": 0.7,
+    "newcomer": 0.06,
+}
+"""Of what may happen, where it can."""
+
+_OFF_S = 1e9
+
+
+def upgrade(world: World, machine: Machine) -> None:
+    """Give a machine a meshd that keeps to rolls."""
+    machine.facts = msgspec.structs.replace(machine.facts, protocol_max=enrolment.ROLL_PROTOCOL)
+    world.handle(machine, FactsObserved(machine.facts))
+
+
+def write_roll(
+    world: World,
+    machine: Machine,
+    *,
+    nodes: Collection[str],
+    keep: Collection[NodeId] = (),
+    stolen: NodeId | None = None,
+) -> Records:
+    """Have the cluster take a new roll from a server; return it, or nothing if that was refused.
 
     Args:
-        world: the machines; all have a Node in Kubernetes, also who was put out before.
-        machine: the server.
-        without: who has none.
-        dies: it loses its power when the cluster has the roll and the ledger has not.
+        world: the machines.
+        machine: where the operator is.
+        nodes: names of the Nodes in Kubernetes.
+        keep: who stays without one.
+        stolen: who is shut out.
     """
     node, etcd = machine.peer, machine.k3s.data
-    if not isinstance(node, Node) or etcd is None or not machine.k3s.ready:
-        return False
-    written = roll_in(etcd.records)
-    if written is not None and (node.roll is None or written.number > node.roll.number):
-        return False  # Somebody else was faster.
-    names = [one.facts.node_name for one in world.machines if one.node not in without]
-    found = enrol(node.directory, node.standing, followed=node.roll, written=written, nodes=names)
-    roll = Roll(
-        number=found.number,
-        key=signer_of(TOKENS + found.number).node_id,
-        members=marks_of(found.stay),
-        out=marks_of(node.served - found.stay.keys()),
-    )
-    records = ((ROLL, msgspec.msgpack.encode(roll)),)
-    etcd.records = (*records, *(one for one in etcd.records if one[0] != ROLL))
-    etcd.version += 1
+    if not isinstance(node, Node) or etcd is None or not machine.k3s.takes_writes:
+        return ()
+    written, wall_ms = roll_in(etcd.records), machine.moment(world.timeline.now).wall_ms
+    charter: Charter | None = etcd.charter
+    if charter is None:
+        return ()
+    try:
+        plan = enrolment.check_asked(node.directory, node.standing)
+        found = enrolment.enrol(
+            node.directory,
+            node.standing,
+            followed=node.roll,
+            written=written,
+            nodes=nodes,
+            keep=keep,
+            stolen=stolen,
+        )
+        if stolen is not None:
+            charter = without(node.directory, plan, charter, stolen)
+        enrolment.refuse_at_once(node.roll, written, wall_ms)
+    except MeshdError as error:
+        world.say(machine, f"replaces no token: {error}")
+        return ()
+    key = signer_of(TOKENS + found.number).node_id
+    roll = found.roll(key, served=node.served, unsecured=node.unsecured, at_ms=wall_ms)
+    record = msgspec.msgpack.encode(roll)
+    etcd.records = ((ROLL, record), *(one for one in etcd.records if one[0] != ROLL))
+    etcd.charter, etcd.version = charter, etcd.version + 1
     world.say(machine, f"replaces the token, time {roll.number}")
-    if dies:
-        world.crash(machine, power_cut=True, down_s=300.0)
-    else:
+    world.members.written(record)
+    return ((ROLL, record),)
+
+
+def rotate(world: World, machine: Machine) -> bool:
+    """Replace the token where all have a Node; return whether the cluster took the roll."""
+    records = write_roll(world, machine, nodes=[one.facts.node_name for one in world.machines])
+    if records:
         world.handle(machine, Enrolled(records))
-    return True
+    return bool(records)
+
+
+class Rotations(SeededFault):
+    """An operator replaces the token once or twice, mostly because a machine was stolen."""
+
+    after = "rotations"
+    look_every_s = 0.5
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._members = [one for one in world.machines if not one.lost]
+        self._outcast: Machine | None = None
+        self._served = False  # The outcast has a seat, or had one: the ledger takes its rolls.
+        self._off: Machine | None = None
+        self._spare = (len(self._servers()) - 1) // 2  # So many more servers may be missing.
+
+    def run(self) -> None:
+        """Let it happen, and everything be mended.
+
+        Raises:
+            Violation: that did not end well.
+        """
+        world, chance = self._world, self._chance
+        world.members.outside = {one.node for one in world.machines if one.spec.hostile}
+        self._upgrade()
+        if chance("left out"):
+            self._choose_outcast()
+        if self._outcast is not None and not self._served and chance("thief is faster"):
+            self._let_loose(self._outcast)
+            self._run(2.0)
+        if chance("off"):
+            self._switch_off()
+        is_cut = chance("cut") and self._cut()
+        self._replace()
+        if chance("twice"):
+            self._met("twice")
+            self._run(enrolment.AT_ONCE_S)
+            self._replace()
+        if is_cut:
+            self._run(self._rng.uniform(0.5, 12.0))
+            world.network.open_all()
+            world.links_changed()
+        self._await("all that run to follow the roll", self._all_follow, SPREAD_S)
+        self._tempt()
+        self._await_whole()
+        if self._outcast is not None and self._served and self._off is not None:
+            self._restart()  # Its disk may hold the thief's roll, too.
+        if chance("newcomer"):
+            self._newcomer()
+
+    # Before.
+
+    def _upgrade(self) -> None:
+        """Give all a meshd that keeps to rolls; until the last has it, nothing may be replaced."""
+        world, members = self._world, self._members
+        last = self._rng.choice(members)
+        for machine in members:
+            if machine is not last:
+                upgrade(world, machine)
+        if self._chance("older meshd"):
+            self._met("refused beside an older meshd")
+            self._run(0.5)
+            if self._write(self._rng.choice(self._servers())):
+                raise Violation(f"the token is replaced while {last.facts.name} cannot follow")
+        upgrade(world, last)
+
+    def _choose_outcast(self) -> None:
+        servers = self._servers()
+        workers = [one for one in self._members if one not in servers]
+        among = "beside" if workers else "without"
+        may_serve = self._spare > 0 and self._chance(f"a server, {among} workers")
+        if not (may_serve or workers):
+            return
+        outcast = self._outcast = self._rng.choice(servers if may_serve else workers)
+        self._members.remove(outcast)
+        self._spare -= may_serve
+        self._served = outcast.node in _node(servers[0]).served
+        self._world.members.outside.add(outcast.node)
+        self._met(f"a {'server' if may_serve else 'worker'} is left out")
+
+    def _switch_off(self) -> None:
+        dispensable = self._dispensable(1)
+        if not dispensable:
+            return
+        self._met("a machine is off")
+        self._off = off = dispensable[0]
+        if self._served:
+            self._world.members.excused.add(off.node)
+        self._world.crash(off, power_cut=True, down_s=_OFF_S)
+
+    def _cut(self) -> bool:
+        """Cut the network in two: for meshd alone, or so that etcd keeps its majority."""
+        here, mesh_only = self._running(), self._chance("cut for meshd alone") and not self._served
+        count = self._rng.randint(1, max(1, len(here) // 2))
+        group = self._rng.sample(here, count) if mesh_only else self._dispensable(count)
+        if not group or len(group) == len(here):
+            return False
+        self._met("the network is cut")
+        self._world.network.separate([one.spec.index for one in group], mesh_only=mesh_only)
+        self._world.links_changed()
+        return True
+
+    def _dispensable(self, count: int) -> list[Machine]:
+        """Return at most so many members without which the cluster goes on."""
+        servers, here, found = self._servers(), self._running(), list[Machine]()
+        for machine in self._rng.sample(here, len(here)):
+            if len(found) < count and (machine not in servers or self._spare > 0):
+                self._spare -= machine in servers
+                found.append(machine)
+        return found
+
+    # The command.
+
+    def _replace(self) -> None:
+        """Try it on one server after the other, until the cluster has the roll."""
+        self._await("a server that replaces the token", self._try, SPREAD_S)
+        self._met("the token is replaced")
+
+    def _try(self) -> bool:
+        world = self._world
+        servers = [one for one in self._servers() if one in self._members and one.peer is not None]
+        if not servers:
+            return False
+        first, *others = self._rng.sample(servers, len(servers))
+        records = self._write(first)
+        if not records:
+            return False
+        if self._chance("power fails"):
+            self._power_fails(first)
+        world.handle(first, Enrolled(records))
+        if others and self._chance("two at once"):
+            self._met("two servers at once")
+            self._run(self._rng.choice((0.0, 0.02, 2.0)))
+            if self._write(others[0]):
+                raise Violation(f"{others[0].facts.name} replaces a token that is moments old")
+        return True
+
+    def _write(self, server: Machine) -> Records:
+        """Whoever is left out has a Node all the same; one that follows no rule never had one."""
+        machines = [one for one in self._world.machines if not one.lost]
+        idle = [one for one in machines if one.spec.wish == "none"]
+        outcast, is_first = self._outcast, self._world.members.newest == 0
+        records = write_roll(
+            self._world,
+            server,
+            nodes=[one.facts.node_name for one in machines if one not in idle],
+            keep=[one.node for one in idle if one is not outcast],
+            stolen=outcast.node if outcast is not None and is_first else None,
+        )
+        for _, record in records:
+            self._world.members.listed(record, self._world.machines)
+        return records
+
+    def _power_fails(self, server: Machine) -> None:
+        """The cluster has the roll: the server dies now, or at any later step; or another does."""
+        victim = self._rng.choice((server, server, self._rng.choice(self._running())))
+        down_s = self._rng.choice((1.0, 1.0, 30.0))
+        if victim is server and self._chance("before the ledger"):
+            self._met("the power fails between two steps")
+            self._met("the power fails before the ledger has the roll")
+            self._world.crash(server, power_cut=True, down_s=down_s)
+        else:
+            victim.doomed = self._rng.randrange(len(self._members) + 2), down_s
+
+    # After.
+
+    def _let_loose(self, outcast: Machine) -> None:
+        """Start it anew, with a program that follows no rule and writes a roll of its own."""
+        world = self._world
+        self._met("who is left out follows no rule")
+        forged = Roll(
+            number=self._rng.choice((1, 2, 999)),
+            key=signer_of(INVENTED).node_id,
+            members=marks_of([one.node for one in world.machines]),
+            out=marks_of([one.node for one in self._members]),
+        )
+        world.crash(outcast, power_cut=True, down_s=_OFF_S)
+        outcast.spec = replace(outcast.spec, hostile=True)
+        outcast.forged = msgspec.msgpack.encode(forged)
+        world.boot(outcast)
+
+    def _tempt(self) -> None:
+        """The thief finds the one machine that has not heard of the roll yet."""
+        world, outcast, off = self._world, self._outcast, self._off
+        if (
+            outcast is not None
+            and off is not None
+            and not self._served
+            and self._chance("stranger")
+        ):
+            self._met("a stranger comes with the old token")
+            wipe(world, outcast, down_s=_OFF_S)
+            ticket = ticket_of(outcast.node, world.members.newest - 1)
+            outcast.facts = msgspec.structs.replace(outcast.facts, ticket=ticket)
+            world.members.outside.add(outcast.node)
+            world.members.strangers.add(outcast.node)
+            self._let_loose(outcast)
+        elif outcast is not None and not outcast.spec.hostile and self._chance("no rule"):
+            self._let_loose(outcast)
+        if off is None:
+            return
+        world.boot(off)
+        if outcast is not None and self._chance("thief is heard first"):
+            self._met("who was off hears the thief first")
+            for other in self._running():
+                if other is not off:
+                    world.network.cut_pair(off.spec.index, other.spec.index, _OFF_S)
+            self._run(3.0)
+            world.network.mend()
+            world.links_changed()
+        if self._served:
+            self._run(8.0)
+        if off.node in world.members.misled:
+            self._met("who was off follows a stolen server, and is given up")
+            self._members.remove(off)
+            lose(world, off)
+
+    def _restart(self) -> None:
+        self._world.crash(self._rng.choice(self._members), power_cut=False, down_s=1.0)
+        self._await_whole()
+
+    def _newcomer(self) -> None:
+        """A worker comes back with an empty disk, and the newest token."""
+        world, seats = self._world, _node(self._members[0]).served
+        workers = [one for one in self._members if one.node not in seats]
+        if not workers:
+            return
+        self._met("a newcomer has the newest token")
+        if self._outcast is not None:
+            lose(world, self._outcast)  # It has no key in common with the newcomer.
+        machine = self._rng.choice(workers)
+        wipe(world, machine, down_s=1.0)
+        ticket = ticket_of(machine.node, world.members.newest)
+        machine.facts = msgspec.structs.replace(machine.facts, ticket=ticket)
+        upgrade(world, machine)
+        self._await_whole()
+
+    # What is waited for.
+
+    def _all_follow(self) -> bool:
+        members = (one for one in self._members if one is not self._off)
+        return all(one.peer is not None and self._world.members.is_current(one) for one in members)
+
+    def _await_whole(self) -> None:
+        for machine in self._world.machines:
+            machine.doomed = None
+        self._run(2.0)  # Whoever is let in has a link by then.
+        self._await("all members at work", lambda: not any(self._lacks()), WHOLE_S)
+        for machine in self._members:
+            for index in machine.sees:
+                self._world.members.linked(machine, self._world.machines[index])
+
+    def _lacks(self) -> Iterator[str]:
+        world, outcast = self._world, self._outcast
+        for machine in self._members:
+            if not world.members.is_current(machine):
+                yield f"{machine.facts.name} does not follow the newest roll"
+        if outcast is not None and self._served and self._has_seat(outcast):
+            yield f"{outcast.facts.name} has its seat still"
+        yield from missing(world, among=self._members)
+
+    def _has_seat(self, outcast: Machine) -> bool:
+        """Whether etcd or a member counts it as a server."""
+        etcds = [one.k3s.data for one in self._members if one.k3s.data is not None]
+        plans = [one.peer.standing.plan for one in self._members if isinstance(one.peer, Node)]
+        return any(outcast.spec.index in etcd.voters for etcd in etcds) or any(
+            plan is not None and plan.seat_of(outcast.node) is not None for plan in plans
+        )
+
+    def _await(self, what: str, condition: Callable[[], bool], within_s: float) -> None:
+        """Wait for longer where k3s is slow."""
+        self._wait(what, condition, within_s * max(1.0, self._world.scenario.k3s_slowness / 2))
+
+    def _running(self) -> Sequence[Machine]:
+        return [one for one in self._members if one.peer is not None]
+
+    def _chance(self, what: str) -> bool:
+        return self._rng.random() < dict(self._world.scenario.chances).get(what, CHANCES[what])
+
+    def _met(self, what: str) -> None:
+        self._world.say(None, f"rotation: {what}")
+        self._world.checkers.reached[f"rotation: {what}"] = 1
+
+
+def _node(machine: Machine) -> Node:
+    assert isinstance(machine.peer, Node)
+    return machine.peer

@@ -20,6 +20,7 @@ from simulations.model.disaster import Disaster, Repairs, missing
 from simulations.model.faults import Faults
 from simulations.model.hostile import Hostile
 from simulations.model.machine import NETWORK_ID, Peer, PeerStart, Strategy
+from simulations.model.rotation import Rotations
 from simulations.model.scenario import Scenario, calm, scenario_of
 from simulations.model.world import World
 
@@ -207,11 +208,12 @@ def _allowed_s(world: World) -> float:
 
 
 def _live_on(world: World) -> None:
-    """Let what the scenario has for a formed cluster happen to it."""
+    """Let what the scenario has for a formed cluster happen to it; then replace its token."""
     if world.scenario.disaster:
         Disaster(world).strike()
     if world.scenario.repairs:
         Repairs(world).run()
+    Rotations(world).run()
 
 
 def _died_while_forming(world: World) -> bool:

@@ -75,6 +75,7 @@ class Scenario:
     clones: bool = False  # Machines have hardware numbers in common.
     slow: bool = False  # Nothing is wrong but that all takes minutes.
     sparse: bool = False  # Each has links to its neighbours only, as in a large network.
+    chances: tuple[tuple[str, float], ...] = ()  # In place of those in `rotation.CHANCES`.
 
     def describe(self) -> str:
         """Return one line for people."""

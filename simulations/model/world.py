@@ -14,7 +14,7 @@ from random import Random
 
 import msgspec
 
-from ledger import NodeId, Reject
+from ledger import NodeId, Reject, decode_entry
 from meshd.events import (
     Apply,
     Channel,
@@ -43,9 +43,11 @@ from meshd.reset_record import Reset
 from meshd.schema import Way
 from roles.limits import TOKEN
 from roles.repair_view import Deed, Deeds, Swap
+from roles.roll import read_roll
 from simulations.model.checkers import Checkers, Violation
 from simulations.model.holder import Etcd, Holder, Site
 from simulations.model.machine import (
+    NETWORK_ID,
     Machine,
     Peer,
     Strategy,
@@ -55,6 +57,7 @@ from simulations.model.machine import (
     ticket_of,
     unpack,
 )
+from simulations.model.members import Members
 from simulations.model.network import SimulatedNetwork, Timeline
 from simulations.model.relaying import NEEDED_FOR_S, Relaying
 from simulations.model.scenario import Scenario
@@ -115,6 +118,7 @@ class World:
         self.by_node: dict[NodeId, Machine] = {m.node: m for m in self.machines}
         names = {machine.node: machine.facts.name for machine in self.machines}
         self.checkers = Checkers(scenario.bounds, names, all_is_well=scenario.slow)
+        self.members = Members()
         self._neighbours: Mapping[NodeId, AbstractSet[NodeId]] = {}
         self.relaying = Relaying(
             self.machines, self.by_node, self.network, self.timeline, self.checkers
@@ -146,9 +150,12 @@ class World:
         # Switched on earlier than was planned: no clock counts from a moment that is to come.
         machine.powered_at = min(machine.powered_at, self.timeline.now - 3.0)
         self.say(machine, f"boots with {len(machine.disk.votes)} journal rows")
-        machine.peer = self.strategy.start(
-            boot_of(machine, self.scenario.bounds, self.timeline.now, self.rng)
-        )
+        boot = boot_of(machine, self.scenario.bounds, self.timeline.now, self.rng)
+        if self.members.newest:  # The roll is read before the mesh listens.
+            entries = (decode_entry(entry, NETWORK_ID) for entry in boot.entries)
+            machine.roll, _, _ = read_roll(entries, machine.node, machine.facts.ticket)
+            self.members.follows(machine)
+        machine.peer = self.strategy.start(boot)
         self.handle(machine, FactsObserved(machine.facts))
         self.later(machine, self.rng.uniform(0.1, 1.0), machine.k3s.daemon_started)
         self.links_changed()
@@ -232,6 +239,7 @@ class World:
             self.handle(machine, Disconnected(other.node, "no heartbeat"))
 
     def _link(self, machine: Machine, other: Machine, hops: tuple[int, ...]) -> None:
+        self.members.linked(machine, other)
         machine.sees[other.spec.index] = other.life
         event = self.relaying.connected(machine, other, hops)
         if len(hops) > 2:  # Some time later nobody needs it.
@@ -287,7 +295,8 @@ class World:
         self.steps += len(events)
         now = machine.moment(self.timeline.now)
         effects = [effect for event in events for effect in peer.handle(event, now)]
-        assert peer.deadline > now.at, f"the node would spin after {events[-1]}"
+        machine.deadline = peer.deadline
+        assert machine.deadline > now.at, f"the node would spin after {events[-1]}"
         if len(events) > 1:
             effects = durable_first(effects)
         self._go_on(machine, iter(self.strategy.arrange(effects)))
@@ -317,7 +326,7 @@ class World:
         if machine.wake_at != wake_at or machine.peer is None or machine.asleep:
             return  # An earlier deadline came up since, and has its own wake-up.
         machine.wake_at = float("inf")
-        if machine.peer.deadline <= machine.moment(self.timeline.now).at:
+        if machine.deadline <= machine.boottime(self.timeline.now):
             self.handle(machine, Wakeup())
         else:
             self.plan_wake(machine)
@@ -325,7 +334,7 @@ class World:
     def plan_wake(self, machine: Machine) -> None:
         """Call the daemon when its deadline passes."""
         assert machine.peer is not None
-        wake_at = machine.peer.deadline / machine.rate + machine.powered_at
+        wake_at = machine.deadline / machine.rate + machine.powered_at
         if wake_at < machine.wake_at:
             machine.wake_at = wake_at
             # A hair late: the sum of two floats may round to just before the deadline.
@@ -334,10 +343,20 @@ class World:
 
     def _survives(self, machine: Machine, effect: Effect) -> bool:
         """Perform `effect`, unless the machine dies before it; return whether it lives on."""
+        if machine.doomed is not None:
+            effects_left, down_s = machine.doomed
+            machine.doomed = (effects_left - 1, down_s) if effects_left else None
+            if not effects_left:
+                self.checkers.reached["rotation: the power fails between two steps"] = 1
+                self.crash(machine, power_cut=True, down_s=down_s)
+                return False
+        if not self.faulty:
+            self._perform(machine, effect)
+            return True
         scenario = self.scenario
         votes = isinstance(effect, Persist) and effect.votes
         rate = max(scenario.crash_rate, scenario.vote_crash_rate if votes else 0.0)
-        if not self.faulty or self.rng.random() >= rate:
+        if self.rng.random() >= rate:
             self._perform(machine, effect)
             return True
         performed = self.rng.random() < 0.5
@@ -375,10 +394,10 @@ class World:
         if self._history is not None:
             self._history.update(repr((self.timeline.now, machine.spec.index, effect)).encode())
         match effect:
-            case Persist():
-                self._persist(machine, effect)
             case Send():
                 self._send(machine, effect)
+            case Persist():
+                self._persist(machine, effect)
             case Follow():
                 self._follow(machine, effect)
             case Seal():
@@ -400,6 +419,7 @@ class World:
     def _follow(self, machine: Machine, follow: Follow) -> None:
         """End the links with those who are outside: both ends notice at once."""
         machine.roll, machine.given = follow.roll, follow.given
+        self.members.follows(machine)
         value = dict(follow.given).get(machine.node)
         if machine.guest and value is not None:
             machine.guest = b""
@@ -445,9 +465,10 @@ class World:
         if isinstance(effect, Deed):
             return machine.k3s.tend(effect)
         order = effect.order
-        text = f"order: {order.seat}, formed {order.formed}, join {order.join}, lease until "
-        text += f"{order.lease_until}, stop {order.stop}, {len(order.abandoned)} abandoned"
-        self.say(machine, text)
+        if self._trace is not None:
+            text = f"order: {order.seat}, formed {order.formed}, join {order.join}, lease until "
+            text += f"{order.lease_until}, stop {order.stop}, {len(order.abandoned)} abandoned"
+            self.say(machine, text)
         if order.hold is not None and not machine.k3s.running:
             self.checkers.reached["k3s waits for the clock"] += 1
         if self.strategy.decides:
@@ -457,6 +478,7 @@ class World:
     def _seal(self, machine: Machine, seal: Seal) -> None:
         self.say(machine, f"seals {seal.name} to {self.by_node[seal.recipient].facts.name}")
         if self.strategy.decides:
+            self.members.sealed(machine, seal.recipient)
             self.checkers.sealed(machine.node, seal, machine.disk)
         if seal.name == TOKEN:
             if (given := give(seal, machine.roll)) is not None:

@@ -11,7 +11,9 @@ from typing import Any
 from ledger import Instant
 from meshd.events import Note
 from meshd.k3s.records import Held
+from meshd.node import enrolment as _enrolment
 from meshd.node import ingest as _ingest
+from meshd.node import node as _node
 from meshd.node import seals as _seals
 from meshd.node import ways as _ways
 from meshd.node.directory import Known
@@ -39,9 +41,11 @@ from roles.paxos.messages import (
     decode_value,
 )
 from roles.readiness import Evidence
+from roles.roll import Roll, Rolls
 from roles.state import Effect, KeepVotes
 from roles.voters import Voter
 from simulations.model import holder as _holder
+from simulations.model import rotation as _rotation
 from simulations.model import world as _world
 from simulations.model.checkers import Checkers
 from simulations.model.holder import Holder, K3sDisk
@@ -236,6 +240,33 @@ def _held_without_stops(self: Holder) -> Held:
     return replace(_honest_held(self), stopping=False)
 
 
+_honest_why_not, _honest_of_nodes = _enrolment._why_not, _seals._of_nodes
+_honest_take, _honest_policy = Rolls.take, _node.Policy
+
+
+def _a_node_is_enough(known: Known, *others: Any) -> str | None:
+    return _honest_why_not(replace(known, is_outside=False), *others)
+
+
+def _of_strangers_too(directory: Any, *others: Any) -> Any:
+    outside = [known for known in directory if known.is_outside]
+    for known in outside:
+        known.is_outside = False
+    found = _honest_of_nodes(directory, *others)
+    for known in outside:
+        known.is_outside = True
+    return found
+
+
+def _take_no_memory(self: Rolls, author: Any, key: str, value: bytes) -> None:
+    if not key.endswith("/roll"):
+        _honest_take(self, author, key, value)
+
+
+def _all_held_seats(**rules: Any) -> Any:
+    return _honest_policy(**{**rules, "held_seat": lambda _node: True})
+
+
 def _without(name: str, *broken: tuple[object, str, object]) -> Strategy:
     return Strategy(name=name, start=start_node, broken=broken)
 
@@ -324,6 +355,28 @@ BROKEN = {
                 (_voters, "_too_many", lambda *_: None),  # Else that stops the vote.
             ),
             _without("meets-nobody", (_world, "acquainted", lambda _directory, said: said)),
+            # The token is replaced.
+            _without("roll-stays-in-etcd", (Rolls, "to_publish", lambda *_: ())),
+            _without("thief-keeps-its-seat", (_rotation, "without", lambda *asked: asked[2])),
+            _without("a-node-is-enough", (_enrolment, "_why_not", _a_node_is_enough)),
+            _without("no-node-needed", (_enrolment, "_why_not", lambda *_: None)),
+            _without(
+                "who-is-off-is-out",
+                (_enrolment, "_why_not", lambda one, *_: "off" if one.is_gone else None),
+            ),
+            _without("any-ticket", (Roll, "admits", lambda *_: True)),
+            _without("no-ticket", (Roll, "admits", lambda roll, node, _ticket: roll.names(node))),
+            _without("secrets-for-strangers", (_seals, "_of_nodes", _of_strangers_too)),
+            _without("vouches-at-once", (_seals, "_may_vouch", lambda *_: True)),
+            _without("rolls-of-workers", (_node, "Policy", _all_held_seats)),
+            _without(
+                "rolls-of-stolen-servers",
+                (Roll, "follows", lambda roll, other, _author: roll.number > other.number),
+            ),
+            _without("forgets-which-roll", (Rolls, "take", _take_no_memory)),
+            _without("listens-before-the-roll", (_world, "read_roll", lambda *_: (None, (), ()))),
+            _without("beside-an-older-meshd", (_enrolment, "_older", lambda _: ())),
+            _without("two-at-once", (_enrolment, "refuse_at_once", lambda *_: None)),
             # Ways over relays.
             _without("no-ways", (_ways, "ways", lambda *_args, **_kwargs: ())),
             _without("seats-anywhere", (_ways, "apart", lambda *_: {})),

@@ -21,6 +21,7 @@ from tests.model.stage import (
     restart_what_a_reset_left_out,
     vote_without,
 )
+from tests.model.test_rotation import rotation_of
 from tests.model.test_schedules import (
     CLOCK_AHEAD,
     ENDS_AGAIN,
@@ -41,8 +42,10 @@ REPAIRS = range(2, 32 * 100, 32)  # And one in 32 has servers that die once it h
 CLONES = range(18, 32 * 100, 32)  # And one in 32 has machines with one hardware number.
 
 SLOW = range(8, 32 * 100, 32)  # And one in 32 has machines that need minutes for each step.
+ROTATIONS = range(60)  # Of a calm cluster, to which what a catch names happens for certain.
 
 _SEQUENCES = {
+    ROTATIONS: "the rotations",
     SLOW: "the slow ones",
     REPAIRS: "the repairs",
     CLONES: "the clones",
@@ -65,6 +68,7 @@ KNOWN = {
 
 S2, S4 = "S2 one decision in a slot", "S4 no abandoned k3s beside a later one"
 SAID = "what is over for good is on the disk before it is said"
+THIEF = "nobody follows a thief's roll"
 S3B = "S3b no generation before the last one is over"
 
 
@@ -76,6 +80,7 @@ class Catch:
         seeds: searched in this order; none if there is a schedule.
         known: that seed of them to begin with; None: the first.
         schedule: its name in `SCHEDULES`.
+        happens: all that happens when the token is replaced; then the cluster forms in calm.
     """
 
     mutant: str
@@ -83,6 +88,7 @@ class Catch:
     seeds: range = range(0)
     known: int | None = None
     schedule: str = ""
+    happens: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -141,6 +147,29 @@ BY_SEED = {
     "seats-anywhere": ("servers reach each other without a relay", SITES),
     "meets-nobody": ("formed after healing", CLONES),
     "dead-with-its-relay": ("who can be reached is not taken for dead", SITES),
+    "no-node-needed": ("who is out stays out", SIEGES),
+}
+
+WHOLE, SEALED = "whole after rotations", "no secret for who is outside"
+SERVER = "left out", "a server, beside workers"
+MISLED = *SERVER, "off", "no rule", "thief is heard first"
+STRANGER = "left out", "off", "stranger", "thief is heard first"
+
+BY_ROTATION = {
+    "roll-stays-in-etcd": (WHOLE, ("power fails", "before the ledger")),
+    "thief-keeps-its-seat": (WHOLE, SERVER),
+    "no-ticket": (WHOLE, ("newcomer",)),
+    "a-node-is-enough": ("who is out stays out", ("left out", "twice")),
+    "who-is-off-is-out": ("members stay members", ("off", "twice")),
+    "any-ticket": ("no link with who is outside", ("left out",)),
+    "secrets-for-strangers": (SEALED, STRANGER),
+    "vouches-at-once": (SEALED, STRANGER),
+    "rolls-of-workers": (THIEF, ("left out", "thief is faster")),
+    "rolls-of-stolen-servers": (THIEF, MISLED),
+    "forgets-which-roll": (THIEF, (*MISLED, "twice")),
+    "listens-before-the-roll": ("nobody forgets a roll", MISLED),
+    "beside-an-older-meshd": ("no roll beside an older meshd", ("older meshd",)),
+    "two-at-once": ("of two operators at once one is refused", ("two at once",)),
 }
 
 ENDLESS = "cut off, and neither gives up"
@@ -170,6 +199,10 @@ CATCHES = (
     *(
         Catch(mutant=name, check=check, seeds=seeds, known=KNOWN.get(name))
         for name, (check, seeds) in BY_SEED.items()
+    ),
+    *(
+        Catch(mutant=name, check=check, seeds=ROTATIONS, happens=happens)
+        for name, (check, happens) in BY_ROTATION.items()
     ),
     *(Catch(mutant=rule, check=S4, schedule=name) for name, (_, rule, _) in OVERLAPS.items()),
     Catch(
@@ -220,7 +253,8 @@ def _search(catch: Catch) -> Found | None:
     begin = 0 if catch.known is None else catch.seeds.index(catch.known)
     for place in range(begin, len(catch.seeds)):
         seed = catch.seeds[place]
-        failure = run_seed(seed, strategy).failure
+        scenario = rotation_of(seed, *catch.happens) if catch.happens else None
+        failure = run_seed(seed, strategy, scenario=scenario).failure
         if failure is not None and check_of(failure) == catch.check:
             known = f", not searched before the known seed {catch.known}" if begin else ""
             where = f"seed {seed}, number {place + 1} of {_SEQUENCES[catch.seeds]}{known}"

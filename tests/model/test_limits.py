@@ -16,6 +16,7 @@ import pytest
 from ledger import NodeId
 from meshd.events import Seal
 from meshd.node import Node, ingest, seals
+from roles import Bounds
 from roles.limits import DAY_MS, Limits
 from simulations.model import rotation
 from simulations.model.hostile import Hostile
@@ -25,12 +26,13 @@ from simulations.model.runs import MESHD, start_node
 from simulations.model.scenario import calm
 from simulations.model.tokens import limited_ticket, number_of
 from simulations.model.world import World
-from tests.model.test_rotation import BOUNDS, PATIENCE_S, newer
 
 SEEDS = int(os.environ.get("MESHD_LIMITS", "12"))
 FIRST = int(os.environ.get("MESHD_SEED", "0"))
 TODAY = EPOCH_MS // DAY_MS
 MACHINES = 2
+BOUNDS = Bounds.bounded(control_plane=3, nodes_max=5)
+PATIENCE_S = 900.0
 
 
 def start(boot: PeerStart) -> Peer:
@@ -60,7 +62,7 @@ class Story:
         self.world = Watched(scene, replace(MESHD, start=start))
         self.world.sealed = []
         for machine in self.world.machines:
-            machine.facts = newer(machine)
+            rotation.upgrade(self.world, machine)
         self.members, self.come = self.world.machines[:4], self.world.machines[4:7]
         self.late, self.thief = self.world.machines[7:]
         self.run(5.0)

@@ -14,13 +14,13 @@ import pytest
 from ledger import Instant, Moment
 from meshd.api import JoinWanted, TokenWanted
 from meshd.config import decode_token, encode_token, new_token, parse_token
-from meshd.daemon.tokens import AT_ONCE_S, Tokens
+from meshd.daemon.tokens import Tokens
 from meshd.errors import MeshdError, UsageError
 from meshd.events import Enrolled
 from meshd.explain import NoSuchNode
 from meshd.k3s.seats import Written
 from meshd.mesh.keyring import Keyring
-from meshd.node.enrolment import ROLL_PROTOCOL, roll_health
+from meshd.node.enrolment import AT_ONCE_S, ROLL_PROTOCOL, roll_health
 from roles.repair_view import Charter, Swap
 from roles.roll import ROLL, Copies, Roll, Rolls, roll_in
 from tests.node import people
