@@ -23,6 +23,7 @@ OTHER_PROGRAMS = {
     "curl": "needs the internet",
     "dnf": "needs Fedora",
     "docker": "needs docker, and the internet",
+    "git": "needs the address of the repository",
     "install": "writes into an image, or needs a read-only /usr",
     "k3s": "the stand-in has no such command",
     "kairos-agent": "needs Kairos",

@@ -320,3 +320,17 @@ def test_sentences_are_short(page: Path) -> None:
     for sentence in sentences(page.read_text(encoding="utf-8")):
         words = [word for word in sentence.split() if re.search(r"\w", word)]
         assert len(words) <= WORDS_MAX, sentence
+
+
+README_LINES_MAX = 40
+
+
+def test_the_readme_takes_one_screen() -> None:
+    assert (ROOT / "README.md").read_text(encoding="utf-8").count("\n") <= README_LINES_MAX
+
+
+@pytest.mark.parametrize("word", ["air gap", "offline", "Raspberry Pi", "multi-site", "VLAN"])
+def test_a_word_of_users_leads_to_a_page_that_has_it(word: str) -> None:
+    rows = (DOCS / "README.md").read_text(encoding="utf-8").splitlines()
+    (link,) = re.findall(r"\]\(([^)]*)\)", next(row for row in rows if word in row))
+    assert word in (DOCS / link).read_text(encoding="utf-8")
