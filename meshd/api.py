@@ -69,6 +69,15 @@ class Readable(Protocol):
     def metrics(self) -> bytes: ...
     def unready_reason(self) -> str | None: ...
     def stalled_reason(self) -> str | None: ...
+    @property
+    def workloads(self) -> WorkloadSource: ...
+
+
+class WorkloadSource(Protocol):
+    """What runs in the cluster, as JSON; Kubernetes is read only while somebody asks."""
+
+    async def after(self, known: bytes | None) -> bytes: ...
+    async def settled(self) -> bytes: ...
 
 
 class Operable(Protocol):
@@ -190,6 +199,7 @@ def build_app(readable: Readable, operable: Operable | None = None) -> Starlette
             Route("/v1/status", status),
             Route("/v1/plan", _forecast(readable)),
             Route("/v1/picture", picture),
+            _workloads(readable),
             _past(readable),
             *(_explanation(readable, topic) for topic in TOPICS),
             Route("/v1/ledger", ledger),
@@ -406,6 +416,13 @@ async def _page(_: Request) -> Response:
     return HTMLResponse(document())
 
 
+def _workloads(readable: Readable) -> Route:
+    async def workloads(_: Request) -> Response:
+        return Response(await readable.workloads.settled(), media_type="application/json")
+
+    return Route("/v1/workloads", workloads)
+
+
 def _past(readable: Readable) -> Route:
     async def past(request: Request) -> Response:
         asked = {name: request.query_params.get(name, "") for name in ("from", "to")}
@@ -417,7 +434,8 @@ def _past(readable: Readable) -> Route:
             return _object("Past", **await readable.past(from_ms=from_ms, to_ms=to_ms))
         mark = request.headers.get("last-event-id", "")
         known = mark if re.fullmatch(r"[0-9a-f]{1,16}-[0-9]{1,15}-[0-9]{1,15}", mark) else None
-        stream = _follow_past(readable, known, from_ms if asked["from"] else TIME_MAX_MS)
+        source = readable.workloads if request.query_params.get("with") == "workloads" else None
+        stream = _follow_past(readable, known, from_ms if asked["from"] else TIME_MAX_MS, source)
         return StreamingResponse(stream, media_type="text/event-stream")
 
     return Route("/v1/past", past)
@@ -427,19 +445,51 @@ def _is_time(text: str) -> bool:
     return not text or (text.isascii() and text.isdecimal() and int(text) <= TIME_MAX_MS)
 
 
-async def _follow_past(readable: Readable, mark: str | None, from_ms: int) -> AsyncIterator[str]:
-    """Yield the past from a moment on, then what comes; or what came after `mark`."""
+async def _follow_past(
+    readable: Readable, mark: str | None, from_ms: int, source: WorkloadSource | None
+) -> AsyncIterator[str]:
+    """Yield the past from a moment on, then what comes; or what came after `mark`.
+
+    Workloads come in the same stream, for a browser opens only six connections to one place. They
+    come first, so that no reader takes a cluster for well before it has heard of them.
+    """
+    told = await source.after(None) if source is not None else b""
+    if told:
+        yield f"event: workloads\ndata: {told.decode()}\n\n"
     if mark is None:
         past = await readable.past(from_ms=from_ms, to_ms=TIME_MAX_MS)
         mark = str(past["mark"])
         yield f"event: past\nid: {mark}\ndata: {json.dumps(past)}\n\n"
     while True:
-        found: list[tuple[str, str, object]] = [("beat", mark, {})]
-        with trio.move_on_after(BEAT_S):
-            found = await readable.past_news(mark)
+        found, newest = await _news(readable, mark, source, told)
+        if newest != told:
+            told = newest
+            yield f"event: workloads\ndata: {told.decode()}\n\n"
+        elif not found:
+            found = [("beat", mark, {})]
         for word, reached, content in found:
             yield f"event: {word}\nid: {reached}\ndata: {json.dumps(content)}\n\n"
             mark = reached
+
+
+async def _news(
+    readable: Readable, mark: str, source: WorkloadSource | None, told: bytes
+) -> tuple[list[tuple[str, str, object]], bytes]:
+    """Return what came after `mark`, and the workloads: once either is new, or a beat is due."""
+    found: list[tuple[str, str, object]] = []
+
+    async def follow(source: WorkloadSource) -> None:
+        nonlocal told
+        told = await source.after(told)
+        scope.cancel()
+
+    with trio.move_on_after(BEAT_S) as scope:
+        async with trio.open_nursery() as nursery:
+            if source is not None:
+                nursery.start_soon(follow, source)
+            found = await readable.past_news(mark)
+            scope.cancel()
+    return found, told
 
 
 async def _follow(readable: Readable, after: int) -> AsyncIterator[str]:

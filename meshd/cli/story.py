@@ -87,12 +87,28 @@ class Past(msgspec.Struct):
     decisions: list[StoryDecision]
 
 
+class StoryWorkload(msgspec.Struct):
+    """What ran at the end."""
+
+    name: str
+    places: list[dict[str, Any]]
+    reasons: list[dict[str, Any]]
+
+
+class StoryWorkloads(msgspec.Struct):
+    """As `GET /v1/workloads` has it."""
+
+    state: str
+    workloads: list[StoryWorkload]
+
+
 class Story(msgspec.Struct):
     """What a file must hold; what newer versions add is let through."""
 
     api_version: str
     past: Past
     explain: dict[str, Any]
+    workloads: StoryWorkloads | None = None
 
 
 def read_story(client: Client) -> Json:

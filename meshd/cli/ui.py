@@ -135,7 +135,10 @@ def _save(client: Client, file: Path) -> None:
     from meshd.host.files import replacing
     from meshd.page import document
 
-    page = document(redaction_of(state_dir_default()).value(read_story(client)))
+    story = read_story(client)
+    with suppress(MeshdError):  # A daemon of before an upgrade knows of none.
+        story["workloads"] = client.get("/v1/workloads")
+    page = document(redaction_of(state_dir_default()).value(story))
     try:
         with replacing(file, 0o600, None) as out:
             out.write(page.encode())

@@ -271,8 +271,17 @@ async def _serve(
         view = _view(opened, driver, partial(gather, settings, mesh), cluster)
         operations = _operations(opened, driver, cluster)
         nursery.start_soon(follow_moves, lambda: driver.node, operations.reset, opened.log)
-        nursery.start_soon(serve_api, view, operations, sockets)
+        nursery.start_soon(_answer, view, operations, driver, sockets)
         nursery.start_soon(keep_told, run_dir / "meshd.sock")
+
+
+async def _answer(
+    view: View, operations: Operations, driver: Driver[Node], sockets: Sequence[socket.socket]
+) -> None:
+    """Serve the local API, and read Kubernetes for those who ask it what runs."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(view.workloads.run, driver)
+        await serve_api(view, operations, sockets)
 
 
 def _mesh_that_knows(opened: Opened) -> LibP2PMesh:

@@ -13,10 +13,12 @@ import trio
 from ledger import Moment, NodeId
 from meshd import __version__
 from meshd.daemon.drive import Driver
+from meshd.daemon.workloads import Workloads
 from meshd.explain import Given, Topic, explain, named
 from meshd.figures import read_figures
 from meshd.forecast import Supposed, forecast
 from meshd.headline import headline_of, spoken
+from meshd.k3s.paths import K3sPaths
 from meshd.metrics import Exposition, Snapshot, Tally
 from meshd.node import Node, sealed_key
 from meshd.past import TIME_MAX_MS, Json, news, told
@@ -42,6 +44,7 @@ class View:
         read_given: Callable[[], Given],
         admin_kubeconfig: Path,
     ) -> None:
+        self.workloads = Workloads(K3sPaths(), read_moment)
         self._driver = driver
         self._store = store
         self._read_moment = read_moment

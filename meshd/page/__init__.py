@@ -18,7 +18,7 @@ from typing import Any
 Json = dict[str, Any]
 
 HERE = Path(__file__).parent
-SCRIPTS = ("dom.js", "time.js", "map.js", "words.js", "main.js")
+SCRIPTS = ("dom.js", "time.js", "map.js", "words.js", "work.js", "main.js")
 """Modules without a name in common, each after those that it needs."""
 
 HEADERS = {
@@ -30,9 +30,6 @@ HEADERS = {
 }
 """Go with every answer that a browser may get: pages of other origins can use none of them."""
 
-FONT = HERE / "font.woff2"
-"""Comes when meshd is set up or packaged; without it the page has the system's letters."""
-
 
 def document(story: object = None, views: Sequence[str] = ()) -> str:
     """Return the page.
@@ -43,7 +40,7 @@ def document(story: object = None, views: Sequence[str] = ()) -> str:
     """
     frame, style, script = _parts()
     allowed = [f"script-src {_digest(script)}", f"style-src {_digest(style)}"]
-    allowed += ["font-src data:", "img-src data:", "base-uri 'none'", "form-action 'none'"]
+    allowed += ["img-src data:", "base-uri 'none'", "form-action 'none'"]
     allowed += ["connect-src 'self'"] if story is None else []
     given = json.dumps({"story": story, "views": views}, ensure_ascii=False, separators=(",", ":"))
     return frame.format(
@@ -70,10 +67,6 @@ def story_in(page: str) -> object:
 def _parts() -> tuple[str, str, str]:
     """Return the frame, the style and the script, which is all modules in one."""
     frame, style = (_read(name) for name in ("page.html", "page.css"))
-    if FONT.is_file():
-        font = base64.b64encode(FONT.read_bytes()).decode()
-        face = "font-family: Page; font-weight: 200 800; src: url(data:font/woff2;base64,"
-        style = f"@font-face {{ {face}{font}); }}\n{style}"
     modules = (re.sub(r"^import .*\n", "", _read(name), flags=re.MULTILINE) for name in SCRIPTS)
     return frame, style, re.sub(r"^export ", "", "\n".join(modules), flags=re.MULTILINE)
 

@@ -2,16 +2,17 @@
 import { fill, h } from "./dom.js";
 import { called, hrefOf, map } from "./map.js";
 import { Past } from "./time.js";
-import { clock, dated, machine, overview, sentence, soon, withCommands } from "./words.js";
+import { clock, countdown, dated, machine, overview, plainly, sentence, withCommands } from "./words.js";
+import { byMachine, notRunning, reckoned, whatRuns, withWork, wouldStop } from "./work.js";
 
 const SILENT_MS = 30_000; // The daemon says something every 10 s.
 const AGAIN_MS = 2000;
-const TICK_MS = 5000; // Of a countdown.
+const TICK_MS = 1000; // Of a countdown.
 const NOTHING_SUPPOSED = { lost: [], plan: null, asked: null };
 const MARKS = 120; // More would stand on one another.
 
 const { story: given, views } = JSON.parse(document.getElementById("given").textContent);
-const state = { past: null, moment: 0, isLive: true, topic: "role", why: {}, sought: "", ...NOTHING_SUPPOSED };
+const state = { past: null, moment: 0, isLive: true, topic: "role", why: {}, sought: "", proofs: false, pods: given?.workloads, ...NOTHING_SUPPOSED };
 
 let [drawing, ticking] = [0, 0];
 const later = () => { drawing ||= setTimeout(draw, 30); };
@@ -25,16 +26,26 @@ function draw() {
   if (!past?.moments.length) return fill(document.body, [h("main", {}, h("h1", {}, state.silent ? "No daemon answers." : "Asking the daemon …"))]);
   state.moment = state.isLive ? past.last : Math.min(state.moment, past.last);
   if (state.lost.length && state.plan.moment !== past.last && !state.asked) suppose(state.lost);
-  const picture = supposed(past.moments[state.moment].picture);
+  const { picture: real, at } = past.moments[state.moment];
+  const picture = supposed(real);
+  const now = state.isLive && !given ? Date.now() : at;
+  const isFormed = !real.genesis || real.genesis.phase === "formed";
+  const pods = state.isLive && !state.silent && isFormed && state.pods; // Their past is not kept.
+  const work = pods?.state === "known" ? reckoned(pods.workloads, real) : null;
+  const placed = byMachine(work ?? []);
   const story = past.story();
   const chosen = Object.keys(picture.nodes).find((id) => location.hash === hrefOf(id, picture));
-  const { tone, title, detail } = state.silent ? silence(picture) : picture.headline;
+  const { tone, title, lead, detail, plain } = state.silent ? silence(picture)
+    : state.plan ? { ...picture.headline, plain: wouldStop(work ?? [], state.lost) }
+    : pods ? withWork(picture.headline, pods, work) : picture.headline;
   const cluster = picture.network.name ?? picture.network.id;
   document.title = `${title} ${cluster}`;
   document.body.className = state.silent ? "silent" : tone;
   const count = Object.keys(picture.nodes).length;
   const focus = document.activeElement;
   const canSuppose = !given && state.isLive && !state.silent;
+  const isOn = picture.nodes[chosen]?.state !== "failed";
+  const proofs = { areShown: state.proofs, toggle: () => set({ proofs: !state.proofs }) };
   fill(document.body, [
     h("main", { key: "main" },
       h("header", {}, h("b", {}, cluster), ` as ${called(picture.by, picture)} ${given ? "saw" : "sees"} it`,
@@ -44,24 +55,34 @@ function draw() {
       state.lost.length > 0 && h("p", { key: "supposed", class: "notice" },
         `If ${state.lost.map((id) => called(id, picture)).join(" and ")} were off:`,
         h("button", { onclick: () => set(NOTHING_SUPPOSED) }, "Back to the present")),
-      h("section", { key: "headline", class: "headline", "aria-live": "polite" }, h("h1", {}, title),
-        [detail, !state.silent && next(picture.headline)].flat().map((line) => line && h("p", {}, withCommands(line)))),
+      h("section", { key: "headline", class: "headline", "aria-live": "polite" }, h("h1", {}, unbroken(title)),
+        lead?.map((line) => h("p", { class: "lead" }, line)),
+        [detail].flat().map((line) => line && h("p", {}, withCommands(line))),
+        !state.silent && next(picture.headline, now),
+        plain && h("p", {}, plain)),
       count > 14 && h("input", {
         key: "seek", type: "search", placeholder: "Find a machine", "aria-label": "Find a machine",
         value: state.sought, oninput: ({ target }) => set({ sought: target.value.trim() }),
       }),
-      map({ picture, latest: past.moments[past.last].picture, chosen, sought: state.sought }),
+      map({ picture, latest: past.moments[past.last].picture, chosen, sought: state.sought, placed, now }),
       track(story)),
     h("aside", { key: "aside", "aria-label": chosen ? "Machine" : "Cluster" }, chosen
       ? machine({
-        id: chosen, picture, topic: state.topic, why: explanation(chosen, picture), isNow: state.isLive,
+        id: chosen, picture, topic: state.topic, why: explanation(chosen, picture), isNow: state.isLive, now, proofs,
+        runs: work && whatRuns(placed.get(chosen) ?? [], { heading: h("h3", {}, isOn ? "What runs here" : "What ran here"), isHeard: isOn }),
         chooseTopic: (topic) => set({ topic }),
         suppose: canSuppose && !state.lost.includes(chosen) && (() => suppose([...state.lost, chosen])),
       })
-      : overview({ picture, story, moment: state.moment, go, suppose: canSuppose && ((id) => suppose([...state.lost, id])) })),
+      : overview({
+        picture, story, moment: state.moment, go, proofs, suppose: canSuppose && ((id) => suppose([...state.lost, id])),
+        stopped: work && notRunning(work), runs: work && whatRuns(work, { heading: h("h2", {}, "What runs") }),
+      })),
   ]);
   if (document.activeElement !== focus && focus.isConnected) focus.focus(); // It was moved.
 }
+
+/** Keep "till (2 of 3)" on one line, if it fits there. */
+const unbroken = (title) => title.split(/(\S+ \(\d+ of \d+\)[,.]?)/).map((part, at) => at % 2 ? h("span", {}, part) : part);
 
 /** Say that the machine behind this page is silent: nobody knows whether what it said last is still so. */
 function silence(picture) {
@@ -70,12 +91,11 @@ function silence(picture) {
 }
 
 /** Say what comes next by itself, counted down from the moment that is looked at. */
-function next({ then, until_ms: until }) {
+function next({ then, until_ms: until }, now) {
   if (!then) return "";
-  if (!until) return sentence(then);
-  const now = state.isLive && !given ? Date.now() : state.past.moments[state.moment].at;
-  if (state.isLive && !given && !ticking) ticking = setTimeout(() => { ticking = 0; later(); }, TICK_MS);
-  return sentence(`${then} ${soon((until - now) / 1000)}`);
+  if (until && state.isLive && !given && !ticking) ticking = setTimeout(() => { ticking = 0; later(); }, TICK_MS);
+  // A timer is not read out at each tick.
+  return h("p", { key: "next", role: "timer", "aria-live": "off" }, sentence(until ? `${then} ${countdown((until - now) / 1000)}` : then));
 }
 
 // Time: one step for each change, so that quiet days take no room.
@@ -83,8 +103,8 @@ function next({ then, until_ms: until }) {
 function track(story) {
   const { past, moment } = state;
   const { at, gap } = past.moments[moment];
-  const told = story.findLast((event) => event.moment <= moment);
-  const text = gap ? "What happened before is unknown: meshd was off." : told ? sentence(told.text) : "";
+  const told = story.findLast((event) => event.moment <= moment && plainly(event));
+  const text = gap ? "What happened before is unknown: meshd was off." : told ? sentence(plainly(told)) : "";
   return h("section", { key: "time", class: "time", "aria-label": "Time" },
     h("div", { class: "rail" }, marks(story).map(({ place, decision, label }) => h("i", {
       key: place, class: decision ? "signed" : "", left: `${100 * place / MARKS}%`, "aria-hidden": "true",
@@ -172,11 +192,11 @@ function heard(change) {
 }
 
 function listen() {
-  const source = new EventSource("v1/past?from=0");
+  const source = new EventSource("v1/past?from=0&with=workloads");
   const again = () => {
     source.close();
     clearInterval(watch);
-    state.silent = true;
+    Object.assign(state, { silent: true, pods: null });
     later();
     setTimeout(listen, AGAIN_MS);
   };
@@ -187,6 +207,7 @@ function listen() {
   source.addEventListener("change", heard((change) => state.past.change(change)));
   source.addEventListener("event", heard((event) => state.past.events.push(event)));
   source.addEventListener("decision", heard((one) => state.past.decisions.push(one)));
+  source.addEventListener("workloads", ({ data }) => { state.heard = Date.now(); state.pods = JSON.parse(data); later(); });
   source.addEventListener("beat", heard(() => {}));
 }
 

@@ -95,7 +95,8 @@ class Agent:
         """Register through the server at `url`, then report, for ever."""
         supervisor = await self._trusted(url)
         await self._configured(supervisor)
-        await self._certified(supervisor)
+        await self._certified(supervisor, "client-kubelet")
+        await self._certified(supervisor, "client-k3s-controller")
         kubelet = _Kubelet(self.layout, url)
         while not await kubelet.registered(self.facts):
             self._move_on()
@@ -133,8 +134,8 @@ class Agent:
             self._move_on()
             await asyncio.sleep(_RETRY_INTERVAL_S)
 
-    async def _certified(self, supervisor: Supervisor) -> None:
-        """Fetch the kubelet's certificate with this node's own password."""
+    async def _certified(self, supervisor: Supervisor, name: str) -> None:
+        """Fetch a certificate and its key with this node's own password."""
         headers = {
             "K3s-Node-Name": self.facts.name,
             "K3s-Node-Password": _node_password(self.layout.node_password),
@@ -144,14 +145,14 @@ class Agent:
         while True:
             try:
                 answer = await supervisor.ask(
-                    "/v1-k3s/client-kubelet.crt", user="node", method="POST", headers=headers
+                    f"/v1-k3s/{name}.crt", user="node", method="POST", headers=headers
                 )
                 if answer.status == 200:
                     write(agent / "server-ca.crt", supervisor.ca)
                     end = b"-----END CERTIFICATE-----\n"
                     certificate, _, key = answer.body.rpartition(end)
-                    write(agent / "client-kubelet.key", key)
-                    write(agent / "client-kubelet.crt", certificate + end)
+                    write(agent / f"{name}.key", key)
+                    write(agent / f"{name}.crt", certificate + end)
                     return
                 problem = _certificate_problem(answer)
             except Unreachable as error:

@@ -6,6 +6,7 @@ and the API server takes client certificates only.
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import binascii
 import json
@@ -34,11 +35,14 @@ class Caller(Enum):
     SERVER = "server:"
     ADMIN = "system:masters"
     KUBELET = "system:nodes"
+    CONTROLLER = "system:k3s-controller"
 
 
 _SERVER_PATHS = frozenset({"/v1-k3s/server-bootstrap", "/db/info"})
 _PUBLIC_PATHS = frozenset({"/ping", "/cacerts"})
 _KUBELET_KINDS = frozenset({"nodes", "leases", "events", "pods"})
+_CONTROLLER_KINDS = frozenset({"nodes", "namespaces", "pods"})
+_WATCH_LOOK_S = 1.0
 _NODES_POLICY = "meshd-nodes"
 _HEALTH_PATHS = frozenset({"/readyz", "/livez", "/healthz"})
 # All fields of version.Info: the Kubernetes clients insist on them.
@@ -103,6 +107,8 @@ class Api:
             return Caller.ADMIN
         if ("organizationName", "system:nodes") in request.subject:
             return Caller.KUBELET
+        if ("commonName", Caller.CONTROLLER.value) in request.subject:
+            return Caller.CONTROLLER
         return Caller.LIAR if header else Caller.NOBODY
 
     def _by_password(self, encoded: str) -> Caller:
@@ -144,6 +150,8 @@ class Api:
                 reply = _text((self._layout.tls / name).read_text(encoding="utf-8"))
             case "/v1-k3s/client-kubelet.crt":
                 reply = await self._kubelet_certificate(request)
+            case "/v1-k3s/client-k3s-controller.crt":
+                reply = _text(pki.controller_certificate(self._layout.tls).decode())
             case "/v1-k3s/server-bootstrap":
                 reply = Reply(200, pki.bootstrap_answer(self._layout.tls))
             case "/db/info":
@@ -190,7 +198,7 @@ class Api:
     async def _apiserver(self, request: Request, caller: Caller) -> Reply:
         if self.objects is None or self.etcd is None:
             raise Refused(503, "ServiceUnavailable", "apiserver not ready")
-        if caller not in {Caller.ADMIN, Caller.KUBELET}:
+        if caller not in {Caller.ADMIN, Caller.KUBELET, Caller.CONTROLLER}:
             raise Refused(401, "Unauthorized", "Unauthorized")
         path = request.path.rstrip("/")
         if path in _HEALTH_PATHS:
@@ -214,12 +222,11 @@ class Api:
 
     async def _resource(self, request: Request, caller: Caller) -> Reply:
         kind, namespace, name = _place(request.path)
-        if caller is Caller.KUBELET:
-            _judge_kubelet(request, kind, name)
-            if request.method != "GET":
-                await self._admit(request, kind, name)
+        await self._permit(request, caller, kind, name)
         assert self.objects is not None
         match request.method, bool(name):
+            case "GET", False if request.query.get("watch") in {"true", "1"}:
+                return await self._watch(request, kind, namespace)
             case "GET", _:
                 found = await self._found(request, kind, namespace, name)
                 # kubectl prints rows, and knows no columns of its own but name and age.
@@ -242,6 +249,15 @@ class Api:
             case _:
                 problem = "the server does not allow this method here"
                 raise Refused(405, "MethodNotAllowed", problem)
+
+    async def _permit(self, request: Request, caller: Caller, kind: Kind, name: str) -> None:
+        if caller is Caller.KUBELET:
+            _judge_kubelet(request, kind, name)
+            if request.method != "GET":
+                await self._admit(request, kind, name)
+        is_read = request.method == "GET" and kind.plural in _CONTROLLER_KINDS
+        if caller is Caller.CONTROLLER and not is_read:
+            raise Refused(403, "Forbidden", f"{caller.value} may not use {kind.plural} so")
 
     async def _admit(self, request: Request, kind: Kind, name: str) -> None:
         """Refuse a kubelet's write by the one policy that concerns Nodes; k3s obeys any.
@@ -267,13 +283,31 @@ class Api:
         assert self.objects is not None
         if name:
             return await self.objects.get(kind, namespace, name)
-        if request.query.get("watch") in {"true", "1"}:
-            raise Refused(400, "BadRequest", "the stand-in does not offer watches")
         chosen = request.query.get("labelSelector", "")
         field, _, node = request.query.get("fieldSelector", "").partition("=")
         if field not in ("", "spec.nodeName"):
             raise Refused(400, "BadRequest", f"the stand-in does not choose by {field}")
         return await self.objects.find(kind, namespace, chosen=chosen, node=node)
+
+    async def _watch(self, request: Request, kind: Kind, namespace: str) -> Reply:
+        """Answer with the next changes, and end: a server may end a watch whenever it likes."""
+        assert self.objects is not None
+        asked = request.query
+        since, limit_s = asked.get("resourceVersion", ""), asked.get("timeoutSeconds", "30")
+        is_chosen = "labelSelector" in asked or "fieldSelector" in asked
+        if is_chosen or not (since.isdecimal() and limit_s.isdecimal()):
+            raise Refused(400, "BadRequest", "the stand-in watches whole lists, from a version on")
+        revision, events = int(since), list[Fields]()
+        for _ in range(int(int(limit_s) / _WATCH_LOOK_S)):
+            revision, events = await self.objects.changes(kind, namespace, revision)
+            if events:
+                break
+            await asyncio.sleep(_WATCH_LOOK_S)
+        if asked.get("allowWatchBookmarks") == "true":
+            mark: Fields = {"kind": kind.kind, "apiVersion": kind.version}
+            mark["metadata"] = {"resourceVersion": str(revision)}
+            events.append({"type": "BOOKMARK", "object": mark})
+        return Reply(200, b"".join(_json(200, one).body for one in events))
 
     async def _delete(self, kind: Kind, namespace: str, name: str) -> Reply:
         assert self.objects is not None

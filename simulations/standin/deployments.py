@@ -13,10 +13,20 @@ from collections.abc import Iterator, Sequence
 from hashlib import sha256
 
 from simulations.standin.etcd import EtcdError
-from simulations.standin.kube import DEPLOYMENT, NODE, POD, Fields, Objects, Refused
+from simulations.standin.kube import (
+    DEPLOYMENT,
+    NODE,
+    POD,
+    READY,
+    Fields,
+    Objects,
+    Refused,
+    owned_by,
+)
 from simulations.standin.log import log
 
 _LOOK_INTERVAL_S = 2.0
+_TEMPLATE = "5d8f7c9b64"  # The hash of every template: none is ever replaced.
 
 
 async def play_deployments(objects: Objects) -> None:
@@ -80,12 +90,15 @@ def _pod(deployment: Fields, number: int) -> Fields:
         {"name": one["name"], "image": one["image"], "state": {"running": {}}}
         for one in template["spec"]["containers"]
     ]
+    labels = template.get("metadata", {}).get("labels") or {}
+    owner = owned_by("ReplicaSet", f"{own['name']}-{_TEMPLATE}")
     return {
         "metadata": {
             "name": f"{own['name']}-{mark}",
             "namespace": own["namespace"],
-            "labels": template.get("metadata", {}).get("labels") or {},
+            "labels": {**labels, "pod-template-hash": _TEMPLATE},
+            "ownerReferences": [owner],
         },
         "spec": template["spec"],
-        "status": {"phase": "Running", "containerStatuses": running},
+        "status": {"phase": "Running", "conditions": [READY], "containerStatuses": running},
     }

@@ -119,10 +119,15 @@ class Etcd:
         answer = await self.call("kv/range", {"key": _encoded(key)}, timeout_s)
         return next(iter(_key_values(answer)), None)
 
-    async def below(self, prefix: str, *, local: bool = False) -> tuple[int, list[KeyValue]]:
-        """Return the revision and all values below `prefix`; `local` may be out of date."""
+    async def below(
+        self, prefix: str, *, local: bool = False, at: int = 0
+    ) -> tuple[int, list[KeyValue]]:
+        """Return the revision and all values below `prefix`, now or `at` an earlier revision.
+
+        `local` may be out of date.
+        """
         body = {"key": _encoded(prefix), "range_end": _range_end(prefix), "serializable": local}
-        answer = await self.call("kv/range", body)
+        answer = await self.call("kv/range", {**body, "revision": at})
         return int(answer["header"]["revision"]), _key_values(answer)
 
     async def put(self, key: str, value: bytes, *, lease_s: int = 0) -> None:

@@ -10,7 +10,7 @@ import json
 import os
 import uuid
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -63,6 +63,7 @@ KINDS = (
     ),
     Kind("apps/v1", "DaemonSet", "daemonsets", _NAMESPACED),
     Kind("apps/v1", "Deployment", "deployments", _NAMESPACED),
+    Kind("apps/v1", "StatefulSet", "statefulsets", _NAMESPACED),
     Kind("coordination.k8s.io/v1", "Lease", "leases", _NAMESPACED),
     Kind("rbac.authorization.k8s.io/v1", "ClusterRole", "clusterroles", _CLUSTER),
     Kind("rbac.authorization.k8s.io/v1", "ClusterRoleBinding", "clusterrolebindings", _CLUSTER),
@@ -80,6 +81,15 @@ DEPLOYMENT = _BY_KIND["apps/v1", "Deployment"]
 POD = _BY_KIND["v1", "Pod"]
 CONFIG_MAP = _BY_KIND["v1", "ConfigMap"]
 BINDING = _BY_KIND[_ADMISSION, "ValidatingAdmissionPolicyBinding"]
+
+
+READY = {"type": "Ready", "status": "True"}
+
+
+def owned_by(kind: str, name: str) -> Fields:
+    """Return how a pod names what controls it."""
+    uid = str(uuid.uuid5(uuid.NAMESPACE_URL, name))
+    return {"apiVersion": "apps/v1", "kind": kind, "name": name, "uid": uid, "controller": True}
 
 
 def kind_served_at(version: str, plural: str) -> Kind:
@@ -149,6 +159,20 @@ class Objects:
             "metadata": {"resourceVersion": str(revision)},
             "items": items,
         }
+
+    async def changes(self, kind: Kind, namespace: str, since: int) -> tuple[int, list[Fields]]:
+        """Return the revision, and the events of a watch from `since` to it, one an object."""
+        prefix = _key(kind, namespace, "")
+        revision, found = await self._etcd.below(prefix, local=True)
+        if revision <= since:
+            return since, []
+        _, before = await self._etcd.below(prefix, local=True, at=since)
+        old, new = {one.key: one for one in before}, {one.key for one in found}
+        gone = [replace(one, revision=revision) for one in before if one.key not in new]
+        changed = sorted((one for one in found if one.revision > since), key=lambda o: o.revision)
+        words = [(one, "MODIFIED" if one.key in old else "ADDED") for one in changed]
+        words += [(one, "DELETED") for one in gone]
+        return revision, [{"type": word, "object": _with_revision(one)} for one, word in words]
 
     async def create(self, kind: Kind, namespace: str, fields: Fields) -> Fields:
         """Store a new object; raises Refused 409 if there is one of that name."""

@@ -127,6 +127,13 @@ def kubelet_certificate(tls: Path, node_name: str) -> bytes:
     return certificate + key
 
 
+def controller_certificate(tls: Path) -> bytes:
+    """Return certificate and key that k3s' own controllers have on every machine, one PEM text."""
+    leaf = _Leaf(authority="client-ca", name="system:k3s-controller", usages=_CLIENT)
+    certificate, key = _signed(tls, leaf, 365)
+    return certificate + key
+
+
 def write_kubeconfig(layout: Layout, *, port: int, mode: int) -> None:
     """Write the administrator's kubeconfig for this server's loopback address."""
 

@@ -20,7 +20,17 @@ from pathlib import Path
 
 from simulations.standin.addresses import add_address, default_interface, remove_address
 from simulations.standin.etcd import EtcdError
-from simulations.standin.kube import DAEMON_SET, LEASE, POD, Fields, Objects, Refused, stamp
+from simulations.standin.kube import (
+    DAEMON_SET,
+    LEASE,
+    POD,
+    READY,
+    Fields,
+    Objects,
+    Refused,
+    owned_by,
+    stamp,
+)
 from simulations.standin.log import log, note
 from simulations.standin.manifests import POLL_INTERVAL_S, documents, manifest_files
 
@@ -135,9 +145,12 @@ async def _show_pod(objects: Objects, node_name: str, *, runs: bool) -> None:
     state = {"running": {}} if runs else {"waiting": {"reason": "CrashLoopBackOff"}}
     container = {"name": "kube-vip", "image": "stand-in"}
     pod: Fields = {
-        "metadata": {"name": name},
+        "metadata": {"name": name, "ownerReferences": [owned_by("DaemonSet", "kube-vip")]},
         "spec": {"nodeName": node_name, "containers": [container]},
-        "status": {"containerStatuses": [{**container, "state": state}]},
+        "status": {
+            "conditions": [READY] if runs else [],
+            "containerStatuses": [{**container, "state": state}],
+        },
     }
     try:
         found = await objects.find(POD, _NAMESPACE, node=node_name, local=True)

@@ -364,6 +364,7 @@ class FakeDaemon:
             "kubeconfig": sources,
             "past": PAST,
             "picture": PICTURE,
+            "workloads": {"state": "known", "workloads": []},
         }
         if (kind := path.partition("?")[0].removeprefix("/v1/")) in told:
             return told[kind]

@@ -172,6 +172,7 @@ def test_what_is_saved_tells_the_same_also_of_a_machine_behind_ssh(
         assert (ran.code, ran.out) == (0, f"{file}\n"), ran.err
         assert file.stat().st_mode & 0o777 == 0o600
         assert open_story(file)["past"] == PAST
+        assert open_story(file)["workloads"]["state"] == "known"
     ran = meshd("ui", "--via", "root@n2", "--run-dir", str(tmp_path))
     assert (ran.code, "root@n2 cannot be reached: ssh ended with 255" in ran.err) == (1, True)
 

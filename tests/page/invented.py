@@ -8,6 +8,7 @@ from typing import Any
 
 from meshd.past import Diary, Row, told
 from meshd.picture import SHORT
+from tests.page.shop import equipment
 
 Json = dict[str, Any]
 BEGAN_MS = 1_797_500_000_000
@@ -62,6 +63,7 @@ def _machine(name: str, id_: str, short: dict[str, str]) -> Json:
     is_server = name in ("hall-01", "hall-02", "hall-03")
     role, says = ("control-plane", "server") if is_server else ("worker", "worker")
     about = {"id": id_, "name": name, "role": role, "says": says, "site": short[f"{site}-01"]}
+    about |= {"node_name": name, **equipment(int(id_[-3:]), BEGAN_MS)}
     return {**about, **WELL, "ip": f"10.0.0.{int(id_[-3:]) + 10}", "memory_mib": 4096, "cpus": 4}
 
 

@@ -20,6 +20,7 @@ from simulations.model.network import Weather
 from simulations.model.runs import start_node
 from simulations.model.scenario import calm
 from simulations.model.world import World
+from tests.page.shop import equipment
 
 Json = dict[str, Any]
 TICK_S = 0.5
@@ -57,6 +58,7 @@ class Story:
         self.witness = self.world.machines[-1]
         self._diary, self._rows = Diary(), list[Row]()
         self.world.timeline.run_until(0.1)  # All are on.
+        self._began_ms = self.witness.moment(self.world.timeline.now).wall_ms
 
     @property
     def node(self) -> Node:
@@ -81,9 +83,10 @@ class Story:
         """Return what is so now; who shares a site shares a LAN, and a server has the address."""
         found = build_picture(self.node, self.witness.moment(self.world.timeline.now))
         sites: dict[int, str] = {}
-        for machine in self.world.machines:
+        for number, machine in enumerate(self.world.machines):
             if (one := found["nodes"].get(machine.node[-SHORT:])) is not None:
                 one["site"] = sites.setdefault(machine.spec.site, one["site"])
+                one |= equipment(number, self._began_ms)
         ready = [k for k, one in found["nodes"].items() if one["says"] == "server"]
         found["vip"] = {"address": "10.0.0.50"} | ({"holder": ready[0]} if ready else {})
         if ready:

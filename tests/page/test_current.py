@@ -10,6 +10,8 @@ from typing import Any
 import pytest
 
 from meshd.cli.loopback import Loopback
+from tests.k3s.kube_pods import pod
+from tests.page.shop import as_told
 from tests.page.test_silence import Telling
 from tests.patience import PATIENCE_S
 
@@ -45,17 +47,25 @@ def test_what_the_page_says_stays_true(browser: Any) -> None:
         page.click("text=What if it were off?")
         page.locator("h1", has_text="The cluster stops.").wait_for()
 
+        daemon.change({"nodes": {"aaaa1111": {"node_name": "n1-aaaa"}}})
+        daemon.tell("workloads", as_told(pod("till")))
+        page.locator("text=These pods would stop: till (1 of 1).").wait_for()
+
         daemon.plan = {"works": True, "answer": "the cluster works", "changes": []}
         daemon.see("Everything runs again.")
         page.locator("h1", has_text="The cluster works.").wait_for()
         page.click("text=Back to the present")
         page.locator("h1", has_text="Everything runs again.").wait_for()
 
-        until_ms = page.evaluate("Date.now()") + 8 * 60_000
+        now_s = page.evaluate("Date.now()") // 1000
+        page.clock.set_fixed_time(now_s)
+        until_ms = 1000 * (now_s + 460)
         node = {"state": "failed", "says": "not heard", "k3s": "ready", "since_ms": 1}
         then = {"then": "n4 takes its place", "until_ms": until_ms}
         daemon.change({"headline": {"title": "n1 is off.", **then}, "nodes": {"aaaa1111": node}})
-        page.locator("text=n4 takes its place in 8 minutes.").wait_for()
+        page.locator("text=n4 takes its place in 7 min 40 s.").wait_for()
+        page.clock.set_fixed_time((until_ms - 459_000) / 1000)
+        page.locator("text=n4 takes its place in 7 min 39 s.").wait_for()
         assert "was ready" in page.locator("dl").inner_text()
         page.close()
         daemon.stop()

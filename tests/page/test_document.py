@@ -11,7 +11,7 @@ from collections import Counter
 from meshd.page import HERE, SCRIPTS, document, story_in
 
 NAME = re.compile(r"^(?:export )?(?:async )?(?:const|let|function|class) (\w+)", re.MULTILINE)
-SIZE_MAX = 80_000
+SIZE_MAX = 60_000
 
 
 def test_its_modules_have_no_name_in_common() -> None:
@@ -31,7 +31,7 @@ def test_its_policy_lets_in_its_own_script_and_style_alone() -> None:
         assert not re.search(r"^(import|export) ", text, re.MULTILINE)
     assert "default-src 'none'" in policy
     assert "connect-src 'self'" in policy
-    assert len(page) < SIZE_MAX
+    assert len(page.encode()) < SIZE_MAX
 
 
 def test_a_story_is_in_it_as_text_and_it_asks_nobody() -> None:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import os
+import re
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -19,10 +20,11 @@ from meshd.page import document
 from tests.cli.fake_past import PAST
 from tests.page.conftest import WHY
 from tests.page.invented import hundred
+from tests.page.shop import with_shop
 from tests.page.stories import Story
 
 pytestmark = pytest.mark.lab_long
-SIZES = (390, 820, 1360)
+SIZES = (390, 820, 1400)
 HEAP_BYTES_MAX = 40_000_000
 WRITTEN_OVER = """() => {
   const found = [];
@@ -126,10 +128,12 @@ def test_it_can_be_read_on_each_screen(
     axe = pytest.importorskip("axe_playwright_python.sync_playwright", reason=WHY)
     special = {13: halls, 100: hundred}
     story = special[machines]() if machines in special else one_hall(machines)
+    story = with_shop(story, is_broken=True)
     with opened(browser, saved(story, tmp_path), width=width, theme=theme) as page:
         for mark in ("", "#hall-01"):
             page.evaluate("mark => { location.hash = mark }", mark)
             page.wait_for_selector("h2.title" if mark else "ol.story")
+            page.evaluate("document.querySelectorAll('details').forEach((it) => it.open = true)")
             assert page.evaluate("document.documentElement.scrollWidth") <= width
             assert page.evaluate(WRITTEN_OVER) == []
             found = axe.Axe().run(page).response["violations"]
@@ -176,6 +180,10 @@ def test_the_past_shows_who_signed_it(browser: Any, file: Path) -> None:
     (done,) = [one for one in story["past"]["decisions"] if one["key"] == "genesis/1/done"]
     with opened(browser, file) as page:
         page.locator(".story button.signed").first.click()
+        plain = page.inner_text("aside")
+        assert "starts the cluster, with the servers hall-" in plain
+        assert re.findall("signed by|kube-system|attempt|votes|seat|heartbeat", plain) == []
+        page.click("text=Show proofs")
         told = page.locator(".story li").all_inner_texts()
         signers = ", ".join(names[one] for one in done["signers"])
         assert any(f"signed by {signers}" in one for one in told if "has formed" in one)
@@ -232,7 +240,8 @@ def test_the_pictures_of_the_docs_can_be_taken(browser: Any, tmp_path: Path) -> 
     story.run(130)
     folder = ROOT / "docs" if REWRITES else tmp_path
     for name, told, width in (("picture", story.told(), 1360), ("picture-phone", halls(), 390)):
-        with opened(browser, saved(told, tmp_path), width=width) as page:
+        file = saved(with_shop(told, is_broken=False), tmp_path)
+        with opened(browser, file, width=width) as page:
             page.set_viewport_size({"width": width, "height": 760})
             page.screenshot(path=folder / f"{name}.png")
         assert (folder / f"{name}.png").stat().st_size < 150_000

@@ -32,7 +32,7 @@ class Telling(Client):
 
     def open(self, target: str, accept: str) -> tuple[int, BufferedIOBase]:
         """Begin to tell one more reader."""
-        assert (target, accept) == ("/v1/past?from=0", "text/event-stream")
+        assert (target, accept) == ("/v1/past?from=0&with=workloads", "text/event-stream")
         if not self.is_on:
             raise DaemonUnreachable("MESH-7011", "no daemon answers", fix="start it")
         here, there = socket.socketpair()
@@ -56,9 +56,13 @@ class Telling(Client):
         at_ms = self.past["start"]["at_ms"] + 2000 * len(self.past["changes"]) + 2000
         change = {"at_ms": at_ms, "patch": patch}
         self.past = {**self.past, "changes": [*self.past["changes"], change]}
+        self.tell("change", change)
+
+    def tell(self, word: str, content: object) -> None:
+        """Send an event to all readers."""
         for one in self._told:
             with suppress(OSError):  # Who has gone.
-                one.sendall(f"event: change\ndata: {json.dumps(change)}\n\n".encode())
+                one.sendall(f"event: {word}\ndata: {json.dumps(content)}\n\n".encode())
 
 
 def test_it_says_that_it_hears_nothing_and_goes_on_without_a_gap(browser: Any) -> None:

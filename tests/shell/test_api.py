@@ -23,12 +23,32 @@ from meshd.node import SeatsWanted
 from tests.patience import PATIENCE_S
 
 
+class Running:
+    """What a daemon would have read from Kubernetes."""
+
+    def __init__(self) -> None:
+        self.told = b'{"state":"reading"}'
+        self.changed = trio.Event()
+        self.questions = 0
+
+    async def after(self, known: bytes | None) -> bytes:
+        self.questions += 1
+        if known == self.told:
+            await self.changed.wait()
+            self.changed = trio.Event()
+        return self.told
+
+    async def settled(self) -> bytes:
+        return b'{"state":"known"}'
+
+
 class Node:
     """What a daemon would let its users read."""
 
     def __init__(self) -> None:
         self.history = [{"number": 1, "wall_ms": 5, "kind": "started", "text": "hello"}]
         self.grew = trio.Event()
+        self.workloads = Running()
         self.unready: str | None = "2 of 3 voters seen"
 
     def status_json(self) -> bytes:
@@ -378,3 +398,29 @@ async def test_a_reset_goes_through_roots_socket_alone(
         assert (await root.get("/v1/status")).status_code == 200
     asked = [(one.confirm_dead, one.cluster_id, one.by) for one in operable.asked]
     assert asked == [(("n1",), None, "anna"), (("n1",), "d2", "anna")]
+
+
+async def test_workloads_are_passed_on_as_they_are(client: httpx.AsyncClient) -> None:
+    assert (await client.get("/v1/workloads")).json() == {"state": "known"}
+
+
+@pytest.mark.parametrize("asked", ["", "?with=workloads"])
+async def test_workloads_are_read_for_the_stream_that_asks_for_them(
+    client: httpx.AsyncClient, tmp_path: Path, node: Node, asked: str
+) -> None:
+    await client.get("/livez")
+    head = f"GET /v1/past{asked} HTTP/1.0\r\nHost: localhost\r\nAccept: text/event-stream\r\n\r\n"
+    heard = b""
+    with trio.fail_after(PATIENCE_S):
+        async with await trio.open_unix_socket(tmp_path / "run" / "ro.sock") as stream:
+            await stream.send_all(head.encode())
+            while b"id: f-9-2" not in heard:
+                heard += await stream.receive_some()
+            node.workloads.told = b'{"state":"known"}'
+            node.workloads.changed.set()
+            while asked and node.workloads.told not in heard:
+                heard += await stream.receive_some()
+    words = [one[7:] for one in heard.decode().splitlines() if one.startswith("event: ")]
+    past = ["past", "change", "change"]
+    assert words == (["workloads", *past, "workloads"] if asked else past)
+    assert bool(node.workloads.questions) == bool(asked)

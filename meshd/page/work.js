@@ -1,0 +1,97 @@
+// What runs in the cluster. Names come from Kubernetes: they are never searched for commands.
+import { h } from "./dom.js";
+import { called } from "./map.js";
+import { command, sentence } from "./words.js";
+
+const TONES = ["bad", "wait", "well"]; // The worst first.
+const IN_TITLE = 2;
+const LISTED = 20;
+
+const isOwn = (one) => one.namespace !== "kube-system";
+const total = (all, count) => all.reduce((sum, one) => sum + count(one), 0);
+
+/**
+ * Return the workloads with the machines of the picture, the worst first.
+ * Kubernetes takes a minute to miss a machine. What ran on one that is not heard counts as not running at once.
+ */
+export function reckoned(workloads, picture) {
+  const machines = new Map(Object.entries(picture.nodes).filter(([, node]) => !node.replaced_by).map(([id, node]) => [node.node_name, id]));
+  const names = new Map();
+  for (const { name } of workloads) names.set(name, names.has(name));
+  return workloads.map((one) => {
+    const places = one.places.map((place) => ({ ...place, id: machines.get(place.node_name) }));
+    const silent = places.filter(({ id, running }) => running && picture.nodes[id]?.state === "failed");
+    const lost = total(silent, (place) => place.running);
+    const away = one.per_machine ? [] : silent.map(({ id, running }) => ({ pods: running, text: `its machine ${called(id, picture)} is not heard` }));
+    return {
+      ...one, places, key: `${one.namespace}/${one.kind}/${one.name}`, label: names.get(one.name) ? `${one.namespace}/${one.name}` : one.name,
+      running: one.running - lost, pods: one.pods - (one.per_machine ? lost : 0), reasons: [...one.reasons, ...away],
+      tone: away.length && one.tone === "well" ? "wait" : one.tone,
+    };
+  }).sort((one, other) => TONES.indexOf(one.tone) - TONES.indexOf(other.tone) || isOwn(other) - isOwn(one));
+}
+
+function named(all, missing) {
+  const some = all.slice(0, IN_TITLE).map((one) => `${one.label} (${missing(one)} of ${one.pods})`).join(", ");
+  return all.length > IN_TITLE ? `${some} and ${all.length - IN_TITLE} more` : some;
+}
+
+const why = (one, { pods, text }) => one.pods === 1 ? sentence(text)
+  : `${pods} of its ${one.pods} pods ${pods === 1 ? "does" : "do"} not run: ${text}.`;
+
+/** Return what to say first of machines and workloads together: the worse of the two. `plain` lines hold no commands. */
+export function withWork(headline, { state, problem }, work) {
+  const machines = headline.tone === "well" ? "All machines run." : headline.title;
+  if (state !== "known") {
+    const plain = state === "reading" ? "Asking Kubernetes what runs …" : `Which pods run is not known: ${problem}.`;
+    return { ...headline, title: machines, tone: headline.tone === "well" ? "open" : headline.tone, plain };
+  }
+  const wrong = work.filter((one) => one.tone !== "well");
+  if (!wrong.length) return headline;
+  const [worst] = wrong;
+  const title = `Not running: ${named(wrong, (one) => one.pods - one.running)}.`;
+  if (TONES.indexOf(headline.tone) <= TONES.indexOf(worst.tone)) return { ...headline, plain: title };
+  const lead = wrong.length === 1 ? [why(worst, worst.reasons[0])]
+    : wrong.slice(0, IN_TITLE).map((one) => `${one.label}: ${one.reasons[0].text}.`);
+  return { ...headline, tone: worst.tone, title, lead, detail: `${machines} ${headline.detail}` };
+}
+
+/** Say what runs on machines that are supposed to be off. */
+export function wouldStop(work, lost) {
+  const there = (one) => total(one.places.filter(({ id }) => lost.includes(id)), (place) => place.running);
+  const hit = work.filter((one) => !one.per_machine && there(one)).sort((one, other) => isOwn(other) - isOwn(one));
+  return hit.length ? `These pods would stop: ${named(hit, there)}.` : "";
+}
+
+/** Return for each machine what is on it, the worst first. */
+export function byMachine(work) {
+  const found = new Map();
+  for (const one of work) for (const { id, pods, running } of one.places) {
+    if (!found.has(id)) found.set(id, []);
+    found.get(id).push({ ...one, pods, running, isOwn: isOwn(one), tone: running < pods ? one.tone : "well" });
+  }
+  return found;
+}
+
+/** Tell what does not run, why, and which command says more. */
+export function notRunning(work) {
+  const wrong = work.filter((one) => one.tone !== "well");
+  return wrong.length > 0 && h("section", { key: "stopped" }, h("h2", {}, "Not running"),
+    wrong.slice(0, LISTED).map((one) => h("article", { key: one.key, class: one.tone === "bad" && "error" },
+      h("p", {}, h("b", {}, one.name), " ", h("small", {}, `${one.kind} in ${one.namespace}`)),
+      one.reasons.map((reason) => [h("p", {}, why(one, reason)),
+        reason.command && command(reason.command)]))),
+    wrong.length > LISTED && h("p", { class: "soft" }, `And ${wrong.length - LISTED} more.`));
+}
+
+/** List workloads with how many of their pods run; Kubernetes' own, and those past a screen, on demand. */
+export function whatRuns(work, { heading, isHeard = true }) {
+  const shown = work.filter((one) => isOwn(one) || one.tone !== "well").slice(0, LISTED);
+  const rest = work.filter((one) => !shown.includes(one));
+  const rows = (all) => h("ul", { class: "runs" }, all.map((one) => h("li", { key: one.key, class: one.tone },
+    h("span", { title: `${one.kind} in ${one.namespace}` }, one.label),
+    h("small", {}, isHeard ? `${one.running} of ${one.pods} running` : one.pods))));
+  return h("section", { key: "runs" }, heading, shown.length > 0 && rows(shown),
+    !shown.length && h("p", { class: "soft" }, "No pods of yours."),
+    rest.length > 0 && h("details", { key: "rest" }, h("summary", {}, `${rest.length} ${rest.some(isOwn) ? "more" : "of Kubernetes itself"}`), rows(rest)));
+}
