@@ -2,9 +2,9 @@
 
 Codes: 1xxx configuration and token, 2xxx state and identity, 3xxx mesh, 4xxx genesis, 5xxx k3s,
 6xxx VIP, 7xxx command line and local API, 8xxx laboratory. A code keeps its meaning for ever, and
-its number is never reused. What each means, and what to do about it, stands in codes/Nxxx.toml
+its number is never reused. What each means, and what to do about it, is in codes/Nxxx.toml
 beside this module, sorted by code and without the values of one case: the message carries those.
-Who raises an error gives a fix of its own only where more is known.
+An error carries a fix of its own only where more is known.
 """
 
 from __future__ import annotations
@@ -13,14 +13,14 @@ import pkgutil
 from functools import cache
 from typing import TYPE_CHECKING
 
-if TYPE_CHECKING:  # To load it takes longer than most commands run.
+if TYPE_CHECKING:  # Loading it takes longer than most commands run.
     from roles import Finding
 
 
 @cache
 def fix_of(code: str) -> str:
     """Return what the catalogue says to do about a code, as it stands after `fix: `."""
-    import tomllib  # noqa: PLC0415  (only who fails needs it)
+    import tomllib  # noqa: PLC0415  (only failures need it)
 
     _, _, entry = _chapter(code[5]).partition(f"[{code}]\n")
     fix: str = tomllib.loads(entry.partition("\n\n")[0])["fix"]
@@ -33,19 +33,19 @@ def remedy(finding: Finding) -> str:
 
 
 def catalogue() -> str:
-    """Return what is said of all codes, as TOML."""
+    """Return the entries of all codes, as TOML."""
     return "\n".join(map(_chapter, "12345678"))
 
 
 def _chapter(digit: str) -> str:
-    """Return what is said of the codes that begin with a digit."""
+    """Return the entries of the codes that begin with a digit."""
     return (pkgutil.get_data("meshd", f"codes/{digit}xxx.toml") or b"").decode()
 
 
 def to_join_anew(folder: object) -> str:
     """Return how a machine whose state cannot be used becomes a new node, as a fix.
 
-    Whoever reads it may do it on every machine at once, and one of them may hold the last copy of
+    An operator may do it on every machine at once, and one of them may hold the last copy of
     the cluster's database. So it says first how to see that the others have one.
     """
     return (

@@ -35,7 +35,7 @@ class Channel(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Connected:
-    """A peer passed the token handshake; frames can be sent to it. Told again on another way."""
+    """A peer passed the token handshake; frames can be sent to it. Repeated if the way changes."""
 
     peer: NodeId
     path: PathKind
@@ -93,7 +93,7 @@ class FactsObserved:
 
 @dataclass(frozen=True, slots=True)
 class OwnStatement:
-    """What else this node says of itself, as the whole register `node/<id>/<name>`."""
+    """What else this node says about itself, as the whole register `node/<id>/<name>`."""
 
     name: Literal["ports", "excludes", "leaves", "secured"]
     record: PortsRecord | Counted | tuple[NodeId, ...] | bool
@@ -101,7 +101,7 @@ class OwnStatement:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class AdminAccess:
-    """What a server can hand out to administrators, and to whom.
+    """What a server can hand out, and to which administrators.
 
     Args:
         digest: of the administrator's kubeconfig that lies on this server's disk; 16 bytes.
@@ -120,16 +120,17 @@ class K3sObserved(K3sRecord, frozen=True, kw_only=True):
     `cluster_id`: the one whose mark k3s' data have here, "" if that is unknown.
 
     Args:
-        lacks: the furthest stage to which k3s came while it starts, as a sentence; "" if that is
-            not known. One that hangs comes no further, whatever it answers.
+        lacks: the furthest stage that a starting k3s has reached, as a sentence; "" if that is
+            not known. One that hangs gets no further, whatever it answers.
         vip_answers: whether a server of this cluster answers there; None: not asked from here.
         members: node names of etcd's members, also of learners and dead ones; empty if they could
             not be read.
         awaits: URL of a server that is to answer before k3s here, which joins it, begins.
-        exits: how often k3s of the ordered cluster ended in this boot, by no order nor the fuse.
+        exits: how often k3s of the ordered cluster ended in this boot, other than by an order or
+            the fuse.
         lease_until: the deadline that the fuse holds for the ordered cluster; None without a fuse.
         admin: what is to be sealed for administrators; None on a worker, and while there is none.
-        renewed: how often k3s was restarted in this life because that was due, and why at last.
+        renewed: how often k3s was restarted in this life because that was due, and the last reason.
         stopped: cluster ids with an order to `stop`, or to be set aside, that is carried out: no
             process of that cluster's k3s is left on this node, nor anything in its containers, and
             neither supervisor nor gate starts one, unless that cluster is formed after all. Never
@@ -240,11 +241,11 @@ class Learn:
 
 @dataclass(frozen=True, slots=True)
 class Follow:
-    """Let in who belongs by this roll, and end the links with all others."""
+    """Admit the machines on this roll, and end the links with all others."""
 
     roll: Roll | None = None  # None: the token was never replaced.
     copies: tuple[Copies, ...] = ()  # The secrets that belong to it, as far as they are here.
-    given: Given = ()  # Who came with limits, and is a member by now.
+    given: Given = ()  # Members that came with a limited token.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -252,15 +253,15 @@ class Seal:
     """Seal the named secret to `recipient`'s X25519 key.
 
     `server-token` and `agent-token` go to nodes; `kubeconfig` goes to administrators, who are named
-    by their `age1…` in place of a node id. `token` goes to who came with limits, and is the mesh's.
-    Answered by `SecretSealed`: the core holds no secret.
+    by their `age1…` in place of a node id. `token` goes to machines with a limited token, and is
+    the mesh's. Answered by `SecretSealed`: the core holds no secret.
     """
 
     recipient: NodeId
     sealing_key: bytes
     name: str
     cluster_id: str = ""  # Whose secret.
-    ticket: bytes = b""  # Of who came with limits.
+    ticket: bytes = b""  # Of a machine with a limited token.
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -273,8 +274,8 @@ class Retire:
         cluster_id: whose.
         epoch: a database that is marked with a lower one is older.
         revision: this node's seat was given up in this one at the latest, if `wholly`: a database
-            that is marked with a lower one is no member's any more.
-        wholly: this node has no seat any more: k3s' whole folders go, not the database alone.
+            that is marked with a lower one no longer belongs to a member.
+        wholly: this node no longer has a seat: k3s' whole folders go, not the database alone.
         now: it may be set aside: a server of this epoch answers. Else it might be the last.
     """
 
@@ -293,7 +294,7 @@ class Belonging:
     Args:
         members: of machines that stayed, or came with the newest token, and are heard.
         outside: of those that did neither.
-        seated: who of them has a seat all the same. Whatever it answers, it is no server.
+        seated: those of them that have a seat all the same. Whatever it answers, it is no server.
     """
 
     members: tuple[str, ...]
@@ -322,9 +323,10 @@ class ClusterOrder:
         epoch: how often the cluster's membership was reset, as this node follows it.
         revision: how often its seats were changed since the plan, resets included.
         retire: set once they were; `survivor`: the last reset was this node's.
-        readdressed: the last epoch whose reset gave a seat another address, or 0. Who first started
-            k3s before takes its present address as its own, once.
-        rival: who resets the membership, too, and goes first: a reset that did nothing gives way.
+        readdressed: the last epoch whose reset gave a seat another address, or 0. A node that first
+            started k3s before that takes its present address as its own, once.
+        rival: a server that also resets the membership, and goes first: a reset that did nothing
+            gives way.
         heard: the other servers that are heard, while this node resets the membership; `serving`
             are the names of those whose API answers.
     """
@@ -387,7 +389,7 @@ class Note:
 
     kind: str  # snake_case, such as `role_decided`.
     text: str
-    nodes: tuple[NodeId, ...] = ()  # Whom it is about; none: the node that notes it.
+    nodes: tuple[NodeId, ...] = ()  # The nodes it is about; none: the node that notes it.
     key: str = ""  # Of the ledger's entries that say the same, signed.
 
 

@@ -1,6 +1,6 @@
-"""What would be if machines were lost or came, or if the control plane had another size. Pure.
+"""What happens if machines are lost or added, or the control plane changes its size. Pure.
 
-Invariant: it foretells nothing that meshd does not do. The names are the public contract of
+Invariant: it predicts nothing that meshd does not do. The names are the public contract of
 `meshd plan -o json`: fields are only ever added.
 """
 
@@ -26,7 +26,7 @@ class Supposed:
     """What is supposed to happen.
 
     Args:
-        lose: who is lost.
+        lose: the machines that are lost.
         add: how many machines come that are like the best of those here.
         control_plane: how many servers there are to be; None: as many as now.
     """
@@ -63,7 +63,7 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     api_version: str = API_VERSION
     kind: str = "Plan"
     formed: bool  # Whether there is a cluster yet.
-    works: bool  # Whether it would work on; without one, whether it would form.
+    works: bool  # Whether it would keep working; without one, whether it would form.
     answer: str  # The same as a sentence.
     servers: int  # Those with a vote in etcd; without a cluster, those that it is to have.
     healthy: int  # How many of them would be there.
@@ -163,7 +163,7 @@ def _formed(
 
 
 def _repairs(node: Node, status: Status, spares: Ranking) -> Iterator[ForecastLine]:
-    """Yield what happens by itself about the servers as they are: who takes a lost one's place."""
+    """Yield the repairs that happen anyway: which machine replaces a lost server."""
     lost = [one for one in status.nodes if one.state == "failed" and one.role == "control-plane"]
     missed = [one.name for one in lost if not one.removed and one.replaced_by is None]
     repair = status.repair
@@ -206,7 +206,7 @@ def _losses(
     *,
     works: bool,
 ) -> Iterator[ForecastLine]:
-    """Yield what goes with the lost machines, and who takes it over."""
+    """Yield what goes with the lost machines, and which machines take it over."""
     lost = {one.name: one for one in status.nodes if one.id in supposed.lose}
     seats = [name for name, one in lost.items() if one.role == "control-plane"]
     vip, left = status.vip, " or ".join(map(node.directory.name, healthy))
@@ -226,7 +226,7 @@ def _losses(
 
 
 def _succession(node: Node, status: Status, gone: Sequence[str], spares: Ranking) -> ForecastLine:
-    """Return who takes the places of lost servers, and when."""
+    """Return which machines replace lost servers, and when."""
     plan, after_s = node.standing.plan, node.care.patience.repair_after_s
     ready = {one.node for one in ready_spares(node.directory, plan)} if plan else set()
     known = {one.id for one in status.nodes}
@@ -323,13 +323,8 @@ def _places(
 ) -> Iterator[MachineForecast]:
     """Yield each machine, new ones last.
 
-    Args:
-        status: as things are.
-        here: who is heard, and the new ones.
-        ranking: of those who could become servers.
-        lose: who is lost.
-        seated: who is a server then; None while that is undecided.
-        borne: how many more losses the servers bear after that of a node; below 0: not even it.
+    `seated` are the future servers; None while that is undecided. `borne` says how many more
+    failures the servers survive after losing a node; below 0, not even that one.
     """
 
     def then(whose: NodeId, role: Role | None) -> Role | None:

@@ -88,7 +88,7 @@ def _past(current: Generation, memory: Memory) -> PastGeneration:
 
 
 def _halt(current: Generation) -> Finding | None:
-    """Return why this node, which would vote, does not."""
+    """Return why this node does not vote, although its token and role allow it."""
     if not current.voter.may_vote:
         return None
     journal = current.log.journal
@@ -221,7 +221,7 @@ def _way_out(current: Generation, conflict: Decision) -> str:
 
 
 def _by_cluster(current: Generation) -> list[list[Decision]]:
-    """Return what contradicts the log here, by the cluster that it is of, in the log's order."""
+    """Return the decisions that contradict this log, grouped by cluster, in the log's order."""
     found: dict[str, list[Decision]] = {}
     for conflict in sorted(current.log.conflicts.values(), key=lambda one: in_order(one.place)):
         plan = _plan_of(current, conflict)
@@ -244,7 +244,7 @@ def _both(current: Generation, conflict: Decision) -> str:
 
 
 def _plan_of(current: Generation, conflict: Decision) -> ClusterPlan | None:
-    """Return the plan of the cluster that a contradicting decision speaks of, if it is known."""
+    """Return the plan of the cluster that a contradicting decision belongs to, if it is known."""
     if isinstance(conflict.value, Claim):
         return conflict.value.plan
     claim = current.log.conflicts.get((conflict.generation, "claim"))
@@ -254,7 +254,7 @@ def _plan_of(current: Generation, conflict: Decision) -> ClusterPlan | None:
 
 
 def _rivals(current: Generation) -> tuple[ClusterPlan, ...]:
-    """Return the plans of other clusters that came of the same token."""
+    """Return the plans of other clusters that were made with the same token."""
     found = (_plan_of(current, conflict) for conflict in current.log.conflicts.values())
     others = {plan.cluster_id: plan for plan in found if plan is not None and plan != current.plan}
     return tuple(others.values())
@@ -313,7 +313,7 @@ def _wait_for_done(current: Generation, plan: ClusterPlan) -> Wait:
 
 
 def _others(current: Generation, nodes: Sequence[NodeId]) -> tuple[NodeId, ...]:
-    """Return those of the nodes that are not this one: nobody waits for itself."""
+    """Return these nodes without this one: a node does not wait for itself."""
     return tuple(node for node in nodes if node != current.log.me)
 
 
@@ -350,7 +350,7 @@ def _alone(current: Generation) -> str:
 
 
 def _unwilling(candidates: Sequence[Candidate]) -> str:
-    """Say which known machines cannot be the one that is missing."""
+    """Say which known machines do not vote, and so cannot complete the quorum."""
     idle = [
         f"{c.shown} does not vote: its role is {c.wish}"
         if c.wish not in SERVER_WISHES

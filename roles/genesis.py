@@ -3,30 +3,30 @@
 In each generation the slots CLAIM, STARTED and DONE are decided in order, each by Paxos among the
 voters; STARTED or DONE may be decided ABANDON instead, and then the next generation begins.
 
-Why there are never two clusters, and which file sees to it:
+Why there are never two clusters, and which file ensures it:
 
 - A slot has one value. Any two quorums share a voter (`voters` stops this node if more machines
   may vote than that allows), and a voter keeps what it signed on its disk (`paxos.journal`).
 - k3s of two plans never runs at once. It starts only after STARTED, and until DONE it runs only
-  while a quorum lets it. The next plan is made when that time is over for certain (`lease`).
+  while a quorum lets it. The next plan is made when that time is certainly over (`lease`).
 
-The rules of voting, which `may_vote_for` holds row by row. *x* is the plan's initialiser:
+The rules of voting, which `may_vote_for` follows row by row. *x* is the plan's initialiser:
 
-| slot | value | who proposes it, and when | who votes for it |
+| slot | value | proposed by, and when | voted for by |
 |---|---|---|---|
 | claim | Claim | each in its turn, once the voters here stay the same | all |
 | started | Started | x, at once | all that have not voted for Void |
 | started | Abandon | the others, if x is silent, or idle for long | all |
 | done | Done | members, once enough of them vote in etcd | all |
-| done | Abandon | all, once x's lease is over for certain | 90 s after the last answer to x |
+| done | Abandon | all, once x's lease is certainly over | 90 s after the last answer to x |
 | done | Void | all, once the leases of both plans are over | also 90 s after the rival was met |
 
 In an open network nobody votes for Done or for Abandon while a rival plan is known, and for Abandon
 in STARTED's slot only 90 s after it learned of the plan: others may have started x.
 
-For those who propose, turns and times only avoid duels and useless questions. For those who vote,
-the 90 s are a rule of safety (`roles.lease`). The ballots see to it that only one value is decided
-in a slot (`roles.paxos.ballots`).
+For proposers, turns and delays only avoid duels and needless requests. For voters, the 90 s are a
+safety rule (`roles.lease`). The ballots ensure that only one value is decided in a slot
+(`roles.paxos.ballots`).
 
 Invariant: whatever this node must not forget is in a `KeepVotes` before the `SendTo` that reveals
 it, so a crash between any two effects loses nothing that anyone relies on.
@@ -80,12 +80,12 @@ from roles.state import NEVER, Effect, GenesisState, KeepVotes, SendTo, Slot
 from roles.voters import Voter
 
 CLAIM_PATIENCE_S = 30.0
-"""From CLAIM until an initialiser that is not heard may be abandoned before STARTED."""
+"""How long after CLAIM a silent initialiser may be abandoned, if STARTED is still open."""
 
 UNSEEN_S = 20.0
 
 STARTED_PATIENCE_S = 90.0
-"""The same for one that is heard, and still does not start: nothing runs yet, so no lease waits."""
+"""The same for one that is heard but does not start. Nothing runs yet, so no lease must end."""
 
 TURN_S = 2.0
 """Before it proposes to end a plan, each voter waits this much longer than the one before it, and
@@ -96,15 +96,13 @@ class Genesis:
     """Acceptor, proposer and learner of one node; all effects are to be performed in order.
 
     Args:
-        signer: this node's key.
-        network_id: of the token; part of every signature.
-        bounds: this node's; voters with other bounds are not counted and not answered.
-        may_vote: whether this node's token and role let it vote; otherwise it only learns.
-        vip: what a plan of this node says about the virtual address.
+        network_id: part of every signature.
+        bounds: voters with other bounds are not counted and not answered.
+        may_vote: whether token and role let this node vote; otherwise it only learns.
+        vip: the virtual address for the plans that this node proposes.
         rng: for cluster ids, nonces and back-off; must be unpredictable outside simulations.
-        now: the time.
         journal: every row ever recorded by this node, the newest for each key.
-        root: of the only cluster that this node follows, if its token names one.
+        root: names the only cluster that this node follows, if its token has one.
     """
 
     def __init__(
@@ -156,7 +154,8 @@ class Genesis:
         try:
             effects = self._read(sender, frame, now)
         except BadMessage as error:
-            lawful = self._log.bounds.is_open and isinstance(error, Contradiction)  # Of two claims.
+            # In an open network a sender may honestly follow another CLAIM.
+            lawful = self._log.bounds.is_open and isinstance(error, Contradiction)
             return self._keep_quorum() + ([] if lawful else [Reject(sender, str(error))])
         return self._keep_quorum() + effects + self._advance(now)
 
@@ -165,7 +164,7 @@ class Genesis:
         try:
             decision = self._log.read(record)
         except BadMessage:
-            return []  # The ledger's policy refuses it, and attributes it to whoever sent it.
+            return []  # The ledger's policy refuses it, and blames its sender.
         effects = self._learn(decision, NEVER, now)
         self._log.is_published(decision)
         return effects + self._advance(now)
@@ -177,9 +176,9 @@ class Genesis:
         return self._advance(now)
 
     def contradicted(self, what: str, now: Instant) -> list[Effect]:
-        """Take note that others hold `what`, a ledger key, of this node and its disk did not.
+        """Note that others hold this node's ledger entry `what`, and its own disk does not.
 
-        Such a node may have voted and not know it, so until DONE it never votes again.
+        Such a node may have voted without knowing it, so it does not vote again before DONE.
         """
         if self._log.memory.formed:
             return []
@@ -214,7 +213,7 @@ class Genesis:
         """The plans of all generations that are known, the oldest first."""
         return self._log.plans
 
-    # What happens with it.
+    # Processing.
 
     def _read(self, sender: NodeId, frame: bytes, now: Instant) -> list[Effect]:
         match read_frame(frame):
@@ -230,7 +229,7 @@ class Genesis:
         """Take a signed message.
 
         Raises:
-            BadMessage: it is not the sender's own, not of this network, or not to be said.
+            BadMessage: it is not the sender's own, belongs to another network, or is not allowed.
         """
         message, voter = sealed.message, self._voter
         voter.heard(sender, now)
@@ -239,9 +238,9 @@ class Genesis:
         if message.network_id != self._log.network_id:
             raise BadMessage(f"a message of network {message.network_id}")
         if isinstance(message, Prepare | Accept) and message.ballot.node != sender:
-            raise BadMessage("a ballot of another proposer")  # Whose attempts are counted.
+            raise BadMessage("a ballot of another proposer")  # Attempts are counted by proposer.
         if not self._log.bounds.admits(message.limits) or sender in self._log.journal.proofs:
-            return []  # Nodes with other bounds do no wrong; they are named elsewhere.
+            return []  # Other bounds are no offence; they are reported elsewhere.
         if self._log.bounds.is_open and voter.learns(quorum_of(message.limits), sender):
             self._generation.recount(now)
         return self._generation.receive(sealed, now)
@@ -270,9 +269,9 @@ class Genesis:
         return effects + (self._log.publish(now) if self._log.publish_due <= now else [])
 
     def _keep_quorum(self) -> list[Effect]:
-        """Return what makes a quorum that grew durable; it stands before whatever is sent next.
+        """Make a larger quorum durable, before anything else is sent.
 
-        The least quorum of an open network is no news: it is in the bounds of each life.
+        The minimum quorum of an open network need not be kept: it is part of the bounds.
         """
         journal, bounds = self._log.journal, self._log.bounds
         if not bounds.is_open or journal.quorum <= max(journal.quorum_kept, bounds.quorum):
@@ -292,12 +291,7 @@ class Genesis:
 
 
 class Generation:
-    """The log's current generation: its ballots, its next plan, its lease and what k3s shows of it.
-
-    Args:
-        vip: what a plan of this node says about the virtual address.
-        now: when this life of the node took up the generation.
-    """
+    """The log's current generation: its ballots, its next plan, its lease and what k3s reports."""
 
     def __init__(
         self,
@@ -346,7 +340,7 @@ class Generation:
     # What changes around it.
 
     def follow(self, now: Instant) -> None:
-        """Take note of what the log says since the last time."""
+        """Catch up with what the log has decided."""
         self._follow(now)
         self.recount(now)
         poll = self.proposer.poll
@@ -369,7 +363,7 @@ class Generation:
             self.lease.meet_rival(now)
 
     def recount(self, now: Instant) -> None:
-        """Find out anew who votes."""
+        """Recount the voters."""
         voter, log = self.voter, self.log
         voter.recount()
         voters, quorum = voter.electorate.voters, voter.electorate.quorum
@@ -380,14 +374,14 @@ class Generation:
         )
 
     def look_around(self, now: Instant) -> None:
-        """Find out anew who votes; a ballot under way asks at once if others are here."""
+        """Recount the voters; if others are here now, an open ballot asks again at once."""
         before = [candidate.node for candidate in self.nomination.here]
         self.recount(now)
         if [candidate.node for candidate in self.nomination.here] != before:
             self.proposer.hasten(now)
 
     def exclude(self, effects: list[Effect], now: Instant) -> list[Effect]:
-        """Find out anew who votes if there are effects: those of a proof against somebody."""
+        """Recount the voters if a proof against one was kept, which is when there are `effects`."""
         if effects:
             self.recount(now)
         return effects
@@ -428,17 +422,17 @@ class Generation:
                 return self.lease.receive(message, now) if self.lease is not None else []
 
     def _admits(self, message: Message, now: Instant) -> bool:
-        """Whether to hear the sender now; what it says of ballots counts if it votes."""
+        """Whether to listen to the sender now; only voters are heard about ballots."""
         if isinstance(message, LeaseMessage) or message.generation != self.memory.generation:
             return True
-        # Who is unknown may turn out to vote: its facts come later.
+        # An unknown sender may turn out to be a voter: its facts come later.
         is_voter = message.sender in self.voter.electorate.voters
         return (is_voter or message.sender not in self.voter.shown) and self.proposer.hears(
             message, now
         )
 
     def _lacks_since(self, message: Message) -> Place | None:
-        """Return from where on a sender lacks decisions, if its message is about what is over."""
+        """Return the first decision that the sender lacks, if its message is out of date."""
         memory = self.memory
         slot: Slot = "done"
         if not isinstance(message, LeaseMessage):
@@ -519,7 +513,7 @@ class Generation:
                 return True
             case Started():
                 return not self.memory.voided
-            # Who follows a rival plan can agree to neither Done nor Abandon: a vote for one would
+            # Followers of a rival plan can agree to neither Done nor Abandon: a vote for one would
             # only stand in the way of what ends both plans.
             case Done():
                 return void is None
@@ -574,7 +568,7 @@ class Generation:
         return effects + self._propose(now)  # A quorum of one is complete already.
 
     def go_on(self, now: Instant) -> list[Effect]:
-        """Propose a value if that is allowed by now, or ask those again who did not answer."""
+        """Propose a value if that is allowed by now, or ask again where an answer is missing."""
         effects: list[Effect] = []
         if self.proposer.deadline <= now:
             effects = self._propose(now)
@@ -593,7 +587,7 @@ class Generation:
             return []
         slot, kept = poll.slot, poll.value_to_adopt()
         if kept is not None and not self.may_vote_for(slot, kept, now):
-            # Not to be voted for, or not yet. P2c asks for q promises of this ballot, whichever: if
+            # It may not be voted for, or not yet. P2c accepts any q promises of this ballot: if
             # q hold nothing of the kind, it was never chosen; until then more may come.
             refused = [one for one in poll.values if not self.may_vote_for(slot, one, now)]
             left = poll.without(refused)
@@ -614,7 +608,7 @@ class Generation:
             return []
         return self.proposer.intend(claim.ballot, claim_hash)
 
-    # What it proposes if the quorum leaves it the choice, and from when on.
+    # What it proposes if the quorum leaves it the choice, and when.
 
     def _own_value(self, slot: Slot, now: Instant) -> bytes | None:
         value: Value | None
@@ -631,7 +625,7 @@ class Generation:
         return encode_value(value) if value is not None else None
 
     def _done_from(self, now: Instant) -> Instant:
-        """Return from when DONE may be proposed; infinite if not as things are."""
+        """Return when DONE may be proposed; infinite if it may not."""
         if self.evidence.done is None or self.log.void is not None:
             return NEVER
         if self.lease is not None and self._is_mine:
@@ -642,7 +636,7 @@ class Generation:
 
     @property
     def _void_from(self) -> Instant:
-        """From when on the end of all plans may be proposed; infinite if not as things are."""
+        """When the end of all plans may be proposed; infinite if it may not."""
         lease = self.lease
         if lease is None or self.log.void is None:
             return NEVER
@@ -652,15 +646,15 @@ class Generation:
 
     @property
     def _later_s(self) -> float:
-        """How much later than the first of all this node takes its turn."""
+        """How long after the first voter's turn this node's own comes."""
         voters = self.log.voters
         return TURN_S * (voters.index(self._me) if self._me in voters else 0)
 
     def _abandon_from(self, slot: Slot) -> Instant:
-        """Return from when ABANDON may be proposed; infinite if not as things are."""
+        """Return when ABANDON may be proposed; infinite if it may not."""
         plan, lease = self.plan, self.lease
         if plan is None or self.log.void is not None:
-            return NEVER  # Who follows a rival plan has to be able to agree.
+            return NEVER  # Followers of a rival plan must be able to agree.
         if slot == "started":
             silent = self.voter.silent_since(plan.initialiser)
             patience = self._opened_at + STARTED_PATIENCE_S
@@ -672,7 +666,7 @@ class Generation:
         if lease is None:
             return NEVER
         if self._is_mine:
-            # It comes first, because it saw who joined it; but its k3s has to be down before.
+            # It goes first, because it saw which members joined; but its k3s must be down.
             released_at = lease.released_at if self.voter.stopped else None
             return released_at if released_at is not None else NEVER
         if lease.released_at is not None:
@@ -700,10 +694,11 @@ class Generation:
 
 
 def failed_before(journal: Journal, generation: int) -> dict[NodeId, int]:
-    """Return who failed in the generations before, and how it ranks: the lower, the better.
+    """Return the machines that failed in earlier generations, with a rank: lower is better.
 
-    Who failed longer ago comes first; of one generation, the initialiser that is not blamed. It
-    comes after all others nevertheless: what it saw may be wrong, and each gets its turn.
+    An older failure ranks better. Within one generation an initialiser that is not blamed ranks
+    best. It still comes after all machines that never failed: it may be wrong about the others, and
+    each one gets its turn.
     """
     failed: dict[NodeId, int] = {}
     for number, memory in sorted(journal.memories.items()):

@@ -1,6 +1,6 @@
 """The forming lease: until a cluster has formed, k3s runs only while a quorum of voters lets it.
 
-Each node has one part in it, or two: every one votes; the initialiser renews the lease, and the
+Each node has one or two parts in it: all vote; the initialiser renews the lease, and the
 other members of the plan ask it for a share. The rules R1 to R11 and the arithmetic behind the
 figures are in genesis.md. All instants are CLOCK_BOOTTIME of one machine; no instant of one machine
 is ever compared with another's.
@@ -43,7 +43,7 @@ from roles.voters import Voter
 RENEW_EVERY_S = 10.0
 
 RETRY_EVERY_S = 3.0
-"""Between renewals that too few answered. A guess: some round trips of a path with loss."""
+"""The pause after a renewal that too few answered. A guess: a few round trips on a lossy path."""
 
 LEASE_S = 60.0
 """From the moment a renewal was *sent*, by the initialiser's clock (R3)."""
@@ -62,12 +62,12 @@ WIPED_SILENT_S = 20.0
 was away for a moment."""
 
 STANDSTILL_S = 180.0
-"""Nothing new may come of the control plane for this long: the next step of a slow machine takes
-minutes. Doubled with each generation, up to 96 minutes, for those that are slower still."""
+"""How long the control plane may make no progress: a step takes minutes on a slow machine. It
+doubles with each generation, up to 96 minutes, for machines that are slower still."""
 
 LIVES_MAX = 5
-"""This node may begin to renew so often in one generation: each life counts its times anew, and a
-machine that k3s brings down again and again must not be waited for."""
+"""How often the initialiser may start renewing in one generation. Each restart resets its timers,
+and the others must not wait for a machine that k3s keeps crashing."""
 
 MEMBERS_DOWN_S = 85.0
 """After the last share of the lease that was given: 66.7 s are its longest life by any clock,
@@ -77,13 +77,9 @@ GRANT_MIN_S = 1.0
 
 
 class FormingLease:
-    """The lease of a decided, leased plan, as long as its generation is neither formed nor over.
+    """The lease of a decided plan, until its generation has formed or is abandoned.
 
-    Args:
-        log: its CLAIM is decided.
-        voter: who votes, and what k3s says here.
-        evidence: what was seen of the new cluster.
-        now: when this life learned the plan.
+    It is made when this life of the node learns of the plan.
     """
 
     def __init__(
@@ -108,8 +104,8 @@ class FormingLease:
         self._began: Instant | None = None  # When this life learned STARTED, if it has a part.
         self._say_at = now  # When to ask for a share next, or to say that k3s is down.
         self._asked: dict[bytes, Instant] = {}  # When each question was sent, by nonce.
-        # As a voter. It counts as an answer that this life began, for who knows what was answered
-        # before the restart (R5); in an open network, that it learned the plan (R11).
+        # As a voter. The start of this life counts as an answer, since answers are forgotten
+        # in a restart (R5). In an open network, so does learning the plan (R11).
         self._last_answer = now if log.bounds.is_open else voter.life_began
         self.released_at: Instant | None = None  # When x said that nothing of the plan runs here.
         self._rival_met_at = NEVER
@@ -120,10 +116,10 @@ class FormingLease:
         self._life_noted = False
         self._renew_at = now
         self._renewed_at = LONG_AGO
-        self._answers: dict[NodeId, Instant] = {}  # Who let it run on, and when that was asked.
+        self._answers: dict[NodeId, Instant] = {}  # Voters that answered, and when it asked.
         self._quorum = 0
         self._held_until = NO_LEASE  # By answers of a smaller quorum, in an open network.
-        self._had_until = now  # Until when there was a lease before the answers were counted anew.
+        self._had_until = now  # The end of the lease before the last recount.
         self._shared_at: dict[NodeId, Instant] = {}
         self._waiting: dict[NodeId, Ask] = {}  # Members that asked before there was a lease.
         self._down: set[NodeId] = set()
@@ -133,7 +129,7 @@ class FormingLease:
 
     @property
     def is_over(self) -> bool:
-        """Whether the lease has nothing left to rule."""
+        """Whether the generation has ended, and the lease with it."""
         return self._memory.formed or self._memory.abandonment is not None
 
     @property
@@ -159,7 +155,7 @@ class FormingLease:
 
     @property
     def state(self) -> LeaseState:
-        """What there is to tell."""
+        """The lease as it is shown."""
         runs = self._began is not None
         until = self.lease_until
         return LeaseState(
@@ -177,7 +173,7 @@ class FormingLease:
 
     @property
     def abandon_from(self) -> Instant:
-        """From when on `may_abandon` can be true; on x, once its k3s is down besides."""
+        """When `may_abandon` can first be true; on x, its k3s must also be down."""
         released = self.released_at is not None
         return LONG_AGO if released else _after(self._last_answer, ABANDON_AFTER_S)
 
@@ -189,19 +185,19 @@ class FormingLease:
 
     @property
     def unstarted_from(self) -> Instant:
-        """From when on this node may vote to abandon the plan in STARTED's slot.
+        """When this node may vote to abandon the plan in STARTED's slot.
 
         Before STARTED no k3s runs; but in an open network others may have decided that (R11).
         """
         return self.abandon_from if self._log.bounds.is_open and not self._leads else LONG_AGO
 
     def meet_rival(self, now: Instant) -> None:
-        """Take note that a rival plan is known; to learn of it counts as an answer to it (R11)."""
+        """Note that a rival plan is known; learning of it counts as an answer to it (R11)."""
         self._rival_met_at = min(self._rival_met_at, now)
 
     @property
     def void_from(self) -> Instant:
-        """From when on `may_void` can be true; infinite if no rival was met."""
+        """When `may_void` can first be true; infinite if no rival was met."""
         return max(_after(self._rival_met_at, ABANDON_AFTER_S), self.abandon_from)
 
     def may_void(self, now: Instant) -> bool:
@@ -243,7 +239,7 @@ class FormingLease:
         """Take a message of this generation from its sender.
 
         Raises:
-            BadMessage: it is not its sender's to write.
+            BadMessage: its sender has no right to send it.
         """
         about = message.claim, message.initialiser
         if about != (self._claim, self._plan.initialiser) or self.is_over:
@@ -279,14 +275,14 @@ class FormingLease:
     # Every voter.
 
     def _answer(self, ask: Renew, now: Instant) -> list[Effect]:
-        """Let the initialiser run on, unless this node votes to abandon it (R6)."""
+        """Renew the initialiser's lease, unless this node votes to abandon it (R6)."""
         if not self._voter.takes_part or self._voter.mute:
             return []
         self._last_answer = now
         return [SendTo(ask.sender, self._write(Renewed, ask.nonce).frame)]
 
     def _release(self, now: Instant) -> None:
-        """Take note that nothing of the plan runs any more, as its initialiser says."""
+        """Note that nothing of the plan runs any more, as its initialiser says."""
         self.released_at = self.released_at if self.released_at is not None else now
 
     # Members: a share of the lease is asked for, and counted from when it was asked (R1).
@@ -380,7 +376,7 @@ class FormingLease:
         return [KeepVotes((row_of(note),))]
 
     def _renew(self, now: Instant) -> list[Effect]:
-        """Ask all voters; tell those that did not answer the last time what is decided, too."""
+        """Ask all voters; also send the decisions to those that did not answer last time."""
         assert self._began is not None
         nonce = self._draw_question(now)
         before, self._renewed_at = self._renewed_at, now
@@ -451,7 +447,7 @@ class FormingLease:
         return min(reasons)
 
     def _missing_members(self, began: Instant) -> list[tuple[Instant, str]]:
-        """Return when members that are not heard are reason enough, and in which words."""
+        """Return when silent members become a reason to give up, and that reason."""
         seats, silent_since = self._plan.seats, self._voter.silent_since
         others = [seat for seat in seats if seat.node != self._me]
         silent = {s.node: since for s in others if (since := silent_since(s.node)) is not None}
@@ -466,7 +462,7 @@ class FormingLease:
         for since in [silent[node] for node in self._evidence.members if node in silent]:
             due = _after(max(began, since), MEMBER_SILENT_S)
             found.append((due, "etcd has a member that was not heard for 80 s"))
-        # An identity that went with its disk never comes back: no time is lost on waiting.
+        # An identity that was lost with its disk never comes back, so waiting is pointless.
         wiped = [seat for seat in seats if seat.node in self._voter.electorate.wiped]
         gone = [silent[seat.node] for seat in wiped if seat.node in silent]
         if len(gone) > spare:
@@ -475,13 +471,13 @@ class FormingLease:
         return found
 
     def _give_up(self, reason: str) -> list[Effect]:
-        """Write down that nothing is renewed, shared or started in this generation any more."""
+        """Record that this node no longer renews, shares or starts anything in this generation."""
         self._memory.gave_up = reason
         note = self._write(GaveUp, self._draw_nonce(), reason=reason)
         return [KeepVotes((row_of(note),))]
 
     def _note_down(self, message: Down) -> None:
-        """Take note that a member's k3s is down for good."""
+        """Note that a member's k3s is down for good."""
         if self._leads and self._began is not None and not self.holds:
             self._down.add(message.sender)
 
@@ -503,7 +499,7 @@ class FormingLease:
         return self._rng.getrandbits(128).to_bytes(16, "big")
 
     def _draw_question(self, now: Instant) -> bytes:
-        """Return the nonce of a question that is sent now; forget those that are of no use."""
+        """Return the nonce of a question that is sent now; forget expired ones."""
         self._asked = {nonce: at for nonce, at in self._asked.items() if now - at <= LEASE_S}
         nonce = self._draw_nonce()
         self._asked[nonce] = now

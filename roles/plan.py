@@ -11,7 +11,7 @@ RoleWish = Literal["auto", "control-plane", "worker", "none"]
 """`p2p.role`; Kairos' `master` is read as `control-plane`."""
 
 SERVER_WISHES: tuple[RoleWish, ...] = ("auto", "control-plane")
-"""Of machines that may become servers, and so may vote."""
+"""The roles of machines that may become servers, and so may vote."""
 
 VoteLimits = tuple[int, ...]
 """`Bounds.limits`; in what is signed in an open network also how many votes decide."""
@@ -23,10 +23,10 @@ QUICK_QUORUM_MAX = 5
 
 
 def vote_pace(quorum: int) -> float:
-    """Return how many times as long as among a few voters a vote takes.
+    """Return how much slower a vote is than among a few voters, as a factor.
 
-    Each answer needs a link, and in a large network most links are only made for it. Who does not
-    wait as long proposes something else meanwhile, and nothing is ever decided.
+    Each answer needs a link, and in a large network most links are only made for it. A node that
+    waits too little proposes something else meanwhile, and nothing is ever decided.
     """
     return max(1.0, quorum / QUICK_QUORUM_MAX)
 
@@ -127,7 +127,7 @@ class Candidate:
         return self.name or self.node_name
 
     def may_be_now(self, later: Candidate) -> bool:
-        """Whether this machine may be `later` now, without its memory (`electorate.lookalikes`)."""
+        """Whether `later` may be this machine with an empty disk (`voters.lookalikes`)."""
         return (
             self.node != later.node
             and later.node not in self.met

@@ -53,18 +53,18 @@ def rank(
     had_turn: Collection[NodeId] = (),
     together: bool | None = None,
 ) -> Ranking:
-    """Order the machines that may hold a seat.
+    """Order the machines that may hold a seat, and say why the others may not.
 
-    Wish first (control plane before automatic), then memory, cores and node id; those whose clock
-    is wrong come after all others, because their k3s waits, then members of abandoned plans that
-    failed, `failed_before` (the lower the number, the better), and those that could have proposed
-    this plan and did not, `had_turn`, last of all. Cluster-critical settings must be equal on all
-    servers, so only the largest group of equal settings is eligible; of two equally large ones,
-    that of the best-ranked candidate. Servers are told apart by their addresses, so of several with
-    the same one none is eligible, and none at `vip`, the virtual one. All have addresses of the
-    same kind, IPv4 or IPv6, and each reaches each other one without a relay. A single server has no
-    others: after the wish it counts to how many machines it has no direct path. `together` says
-    whether there will be others, if that is not how many seats there are now.
+    The order is by role (control plane before automatic), then memory, cores and node id. After all
+    others come machines whose clock is wrong, because their k3s waits; then those in
+    `failed_before` (lower is better); then those in `had_turn`, which could have proposed this plan
+    and did not.
+
+    Servers must agree on cluster-critical settings, so only the largest such group is eligible; in
+    a tie, the group of the best-ranked candidate. Each needs an address of its own that is not
+    `vip`, all of one IP version, and a direct path to each other one. A single server has no such
+    partners: after its role, it ranks by how many machines it reaches directly. `together` says
+    whether there will be several servers; by default `control_plane` says it.
     """
     refused: dict[NodeId, str] = {}
     fit = []
@@ -110,18 +110,10 @@ def elect(
     had_turn: Collection[NodeId] = (),
     away: Sequence[Candidate] = (),
 ) -> ClusterPlan | Wait:
-    """Return the plan these candidates make, or what it lacks.
+    """Return the plan that these candidates make, or what it lacks; every seat must be filled.
 
-    Args:
-        candidates: those present, in any order; all of the same bounds.
-        control_plane: how many seats; all of them must be filled.
-        generation: from 1.
-        cluster_id: 32 hex digits, random, new for each plan.
-        vip: the virtual address, or None.
-        failed_before: members of abandoned plans that failed; the lower the number, the better.
-        away: voters that are not here; like those present, they let the plan have a lease only if
-            their meshd can keep one.
-        had_turn: those that rank last of all, because they did not propose in time.
+    `away` are the voters that are not here: the plan has a lease only if their meshd can keep one,
+    too. `rank` explains `failed_before` and `had_turn`.
     """
     ranking = rank(
         candidates,
@@ -163,7 +155,7 @@ def largest_settings_group(ranked: Sequence[Candidate]) -> str | None:
 
 
 def _sharing_addresses(fit: Sequence[Candidate]) -> dict[NodeId, str]:
-    """Refuse all that share an address: which of them has it by right cannot be seen from here."""
+    """Refuse all that share an address: this node cannot tell which one owns it."""
     at: dict[str, list[Candidate]] = {}
     for candidate in fit:
         at.setdefault(candidate.node_ip, []).append(candidate)
@@ -177,7 +169,7 @@ def _sharing_addresses(fit: Sequence[Candidate]) -> dict[NodeId, str]:
 
 
 def _of_other_family(fit: Sequence[Candidate]) -> dict[NodeId, str]:
-    """Refuse the fewer of those with IPv4 and IPv6 addresses: no cluster of k3s has both.
+    """Refuse the smaller group if some have IPv4 and some IPv6: no k3s cluster has both.
 
     IPv6 comes by itself, and often before DHCP has answered.
     """
@@ -240,7 +232,7 @@ def _merit(
     had_turn: Collection[NodeId],
     far: int,
 ) -> tuple[bool, int, bool, bool, int, int, int, NodeId]:
-    """Sort key, best first; `far` is to how many machines it counts that no direct path leads."""
+    """Sort key, best first; `far` is the number of machines that it cannot reach directly."""
     return (
         candidate.node in had_turn,
         failed_before.get(candidate.node, 0),
@@ -267,7 +259,7 @@ def _place(candidate: Candidate, place: int, control_plane: int) -> str:
 
 
 def _shortage(candidates: Sequence[Candidate], ranking: Ranking, control_plane: int) -> str:
-    """Say how many servers are there, and why those present do not do."""
+    """Say how many servers were found, and why the other machines are not eligible."""
     names = {candidate.node: candidate.shown for candidate in candidates}
     there = ", ".join(candidate.shown for candidate in ranking.eligible)
     why = "".join(f"; {names[node]}: {reason}" for node, reason in ranking.refused.items())
@@ -276,23 +268,18 @@ def _shortage(candidates: Sequence[Candidate], ranking: Ranking, control_plane: 
 
 
 def failures_tolerated(members: int, healthy: int, unseen: int = 0) -> int:
-    """Return how many more members may fail; below 0: etcd has no majority.
+    """Return how many more members may fail; below 0, etcd has no majority.
 
-    Args:
-        members: how many there are.
-        healthy: how many are seen to serve.
-        unseen: how many more may run. One that serves has a majority, seen or not.
+    `unseen` members may be running: a member that serves has a majority, seen or not.
     """
     tolerated = healthy - (members // 2 + 1)
     return 0 if tolerated < 0 < healthy and tolerated + unseen >= 0 else tolerated
 
 
 def rank_spares(plan: ClusterPlan, here: Sequence[Candidate]) -> Ranking:
-    """Return which machines here could take a seat, best first, and why the others cannot.
+    """Return which machines could take a seat, best first, and why the others cannot.
 
-    Args:
-        plan: of the formed cluster, with the seats that hold now.
-        here: all machines that are heard, servers included: a new one must fit to them.
+    `plan` has the current seats. `here` includes the servers, because a new one must fit them.
     """
     servers = [c for c in here if plan.seat_of(c.node)]
     seats = max((c.bounds.control_plane for c in servers), default=0)
@@ -330,7 +317,7 @@ it), so the plan sees the better candidates; one that comes later only misses a 
 
 OPEN_SETTLE_S = 10.0
 """The same where nobody knows how many machines there are: a cut that ends within this time is no
-danger, and there is no end to this waiting (docs/explanation/genesis.md)."""
+danger, and this wait has no upper limit (docs/explanation/genesis.md)."""
 
 SETTLE_MAX_S = 5.0
 """A guess: after this long with enough voters a flapping link delays the CLAIM no further."""
@@ -381,16 +368,7 @@ class Nomination:
         quorum: int,
         spent: Collection[str] = (),
     ) -> None:
-        """Take a new view.
-
-        Args:
-            candidates: all that are known.
-            voters: those of them that are recognised.
-            present: the peers connected.
-            now: the time.
-            quorum: how many votes decide.
-            spent: the CA hashes of abandoned plans.
-        """
+        """Take a new view of the network; `spent` are the CA hashes of abandoned plans."""
         self._quorum = quorum
         before = [candidate.node for candidate in self.here]
         voting = sorted((c for c in candidates if c.node in voters), key=lambda c: c.node)

@@ -14,23 +14,23 @@ DONE_TURN_S = 3.0
 
 
 EXITS_MAX = 5
-"""So many ends of k3s by itself are more than bad luck."""
+"""If k3s exits this often, it is more than bad luck."""
 
 DOUBLINGS_MAX = 5
 
 
 def exits_max(generation: int) -> int:
-    """Return how many ends of k3s a generation bears.
+    """Return how often k3s may exit in a generation.
 
-    Where k3s ends on all machines, generations must not follow in a minute's time for ever, each
-    with data to set aside; the first one after a failure shall be quick.
+    If k3s fails on all machines, a new generation must not begin every minute: each leaves data to
+    set aside. The first retry should still be quick.
     """
     return EXITS_MAX << min(max(generation - 2, 0), DOUBLINGS_MAX)
 
 
 WAITS_MAX = 5
-"""So many different things may k3s wait for and gain time by each. It passes three or four until
-etcd answers; one that fails in ever new words must end."""
+"""How many different waits of k3s count as progress. It passes three or four before etcd answers; a
+k3s that keeps failing with new messages must not gain time for ever."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -105,7 +105,7 @@ class Evidence:
             self._note_steps(reading, now)
         if reading is None:
             self.members = ()
-        elif reading.members:  # An etcd without a majority cannot say; then the last word counts.
+        elif reading.members:  # Without a majority etcd cannot say; the last list stays.
             self.members = tuple(s.node for s in seats if s.node_name in reading.members)
         place = next((p for p, seat in enumerate(seats) if seat.node == self._me), None)
         uid = reading.kube_system_uid if reading is not None else None
@@ -117,9 +117,9 @@ class Evidence:
         self.done = Done(plan.initialiser, uid, tuple(sorted(self.joined)))
 
     def _note_steps(self, reading: K3sReading, now: Instant) -> None:
-        """Take note of when the cluster came further than ever before.
+        """Note when the cluster last made progress.
 
-        A step that is undone and done again is no news: what comes and goes must end.
+        A step that is repeated does not count, or a member that comes and goes would gain time.
         """
         steps = {"k3s runs", *(f"{node} has joined" for node in self._came)}
         steps |= {f"{node} votes" for node in self._voted}

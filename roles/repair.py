@@ -1,12 +1,12 @@
-"""Which seat changes next, and when k3s on a server is started anew: pure. One controller asks.
+"""Which seat changes next, and when k3s on a server is restarted: pure. One controller asks.
 
 `next_step` reads the state of the cluster, never its own memory: a server that asks next, after a
-crash at any point, goes on with the change that is written down. Invariant: no member leaves etcd
+crash at any point, continues the change that is recorded. Invariant: no member leaves etcd
 unless a majority of the others has worked steadily, and one change ends before another begins.
 
-New settings, binaries and certificates need k3s to start anew. One server after the other does it
-to itself, while it has the Lease and has seen the others work. So a setting with which k3s does not
-start stops one server, and the others are left alone.
+New settings, binaries and certificates need a restart of k3s. The servers restart one at a time,
+each by itself, while it has the Lease and has seen the others work. So a setting with which k3s
+does not start stops one server, and the others are left alone.
 
 The rules are generators that read like scripts; the first thing that one yields is what is done.
 """
@@ -44,13 +44,13 @@ NO_THIRD = "no third machine could take a seat, and two servers cannot lose one"
 
 DAY_S = 86_400
 FAILURES_MAX = 3
-"""In a day, of one machine; then somebody has to look at it."""
+"""For one machine in one day; after that an operator has to look at it."""
 
 
 def next_step(view: RepairView, now: Instant) -> RepairStep | Wait | None:
     """Return the one step that brings the seats nearer to what they should be; None: they are so.
 
-    K3s is restarted only while no seat is to change; certificates that end wait for nothing.
+    K3s is restarted only while no seat is to change; expiring certificates do not wait.
     """
     found = _next_change(view, now)
     if not (found is None or isinstance(found, Wait)):
@@ -107,7 +107,7 @@ def _go(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wai
 
 
 def _is_called_back(view: RepairView, work: Work) -> bool:
-    """Whether a server that lives may keep its seat after all, as somebody asked meanwhile."""
+    """Whether a living server may keep its seat after all, because the reason is gone."""
     if work.is_dead or work.failed or not view.has_seat(work.seat):
         return False
     if work.why == ASKED:
@@ -136,11 +136,11 @@ def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait 
     if view.mislabelled:
         yield Unlabel(view.mislabelled[0])
     back = {seat.node for seat in view.spares} & {*view.charter.given_up}
-    if back:  # It was to run never again, and works: should it die, it is missed like any other.
+    if back:  # Declared dead, but it works: if it dies now, it is missed like any other.
         left = tuple(node for node in view.charter.given_up if node not in back)
         yield Write(replace(view.charter, given_up=left))
     if view.address is not None and not view.restarts:
-        yield from _unsteady(view, now)  # Each has to begin anew with the other address.
+        yield from _unsteady(view, now)  # Each has to restart with the other address.
         yield view.address
     yield from _unwell(view, now)
     yield from _give_back(view, now)
@@ -174,7 +174,7 @@ def _unsettled(view: RepairView, dead: Collection[Seat], now: Instant) -> Iterat
         yield Work(seat=seat, comes=False, why="it is in etcd, but has no seat")
     seated = [view.member_of(seat) for seat in view.seats]
     for seat, member in zip(view.seats, seated, strict=True):
-        # It came back while its member was being taken out. As a worker it can begin anew.
+        # It came back while its member was being taken out. As a worker it can start afresh.
         outside_s = now - view.outside.get(seat.node, now)
         if seat.node not in view.silent and outside_s > JOIN_S:
             yield Work(seat=seat, comes=False, why="it is not a member of etcd")
@@ -264,7 +264,7 @@ def _heir(
 
 
 def _give_back(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
-    """Go back from two servers to one if no third one comes: two bear no loss, and more happen."""
+    """Go back from two servers to one if no third one comes: either of two would stop both."""
     for seat in view.seats:
         if len(view.seats) == 2 and seat.node == view.charter.second:
             works_s = now - view.working.get(seat.node, now)
@@ -294,7 +294,7 @@ def _missed(view: RepairView, seat: Seat, now: Instant) -> Iterator[Wait]:
 
 
 def _gains(view: RepairView, dead: tuple[Seat, ...]) -> bool:
-    """Whether the cluster bears more losses without the dead, though nobody takes their seats."""
+    """Whether the cluster survives more failures without the dead, even with their seats empty."""
     members = len(view.members)
     left = members - sum(view.member_of(seat) is not None for seat in dead)
     return failures_tolerated(left, left) > failures_tolerated(members, left)
@@ -306,7 +306,7 @@ def _failures(view: RepairView) -> tuple[Failure, ...]:
 
 
 def _spares(view: RepairView, now: Instant, *, beside: int) -> tuple[Seat, ...]:
-    """Return which machines can become a server beside so many others, longest here first."""
+    """Return which machines can become a server beside `beside` others, longest here first."""
 
     def was_watched(seat: Seat, for_s: float) -> bool:
         return now >= view.fit[seat.node] + for_s
@@ -333,12 +333,12 @@ LATE_S = 3600.0
 """A server that has been away for longer is not about to come back after a restart."""
 
 DEAD_FOR_S = 86_400.0
-"""After so long nobody is about to mend a dead server. Before, its k3s may have died of what the
-others are to take up."""
+"""After this long, nobody is about to repair a dead server. Earlier, its k3s may have died of the
+very change that the others are about to apply."""
 
 
 def renew(view: RepairView, now: Instant) -> Iterator[Restart | HandOver]:
-    """Restart k3s whose certificates are about to end, even if a server is away: else soon all are.
+    """Restart k3s whose certificates expire soon, even if a server is away: else soon all are.
 
     If that costs etcd its majority, then only until this k3s is back. A server that lives and does
     not work steadily keeps the others from it: it may be one that such a restart has broken.
@@ -354,13 +354,7 @@ def renew(view: RepairView, now: Instant) -> Iterator[Restart | HandOver]:
 
 
 def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart | HandOver | Wait]:
-    """Restart k3s for what can wait, once the cluster can afford it.
-
-    Args:
-        view: of the cluster, with nothing else to do.
-        now: the time.
-        comes: whether another machine is about to become a server.
-    """
+    """Restart k3s for a change that can wait, once the cluster can afford it."""
     living = [seat for seat in view.seats if seat.node not in view.silent]
     due = [seat for seat in living if seat.node in view.restarts]
     if not due or not all(one.is_voter for one in view.members):
@@ -386,19 +380,14 @@ def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart 
 def can_afford(
     *, members: int, working: int, wanted: int, away_s: float, short_s: float, comes: bool
 ) -> bool:
-    """Whether one server may be without k3s for a minute, for something that can wait.
+    """Whether one server may be without k3s for a minute, for a change that can wait.
 
-    All members of etcd must work, and one of them must not be needed. A server that waits for what
-    never comes would never take up an upgrade, so that ends: then the API stands still for a
-    moment.
+    All members of etcd must work, and etcd must be able to spare one. That wait has a limit, or an
+    upgrade might never be applied; the API then pauses for a moment.
 
-    Args:
-        members: how many etcd has.
-        working: how many of them work.
-        wanted: how many servers there are to be.
-        away_s: for how long the last one that is missing has been so.
-        short_s: for how long fewer servers have worked than there are to be.
-        comes: whether another machine is about to become a server.
+    `away_s` is how long the most recently lost member has been missing, `short_s` how long fewer
+    than `wanted` servers have worked. `comes` says that another machine is about to become a
+    server.
     """
     if 2 * working <= members or (comes and working < wanted):
         return False

@@ -1,10 +1,10 @@
-"""What the repair of seats goes by, and the steps that it takes. Pure.
+"""What the repair of seats is based on, and the steps that it takes. Pure.
 
-The `Charter` stands in the cluster itself. The `RepairView` is made anew at every look, of what the
-one controller sees (`Sight`) and of what it has seen without a break (`RepairWatch`).
+The `Charter` is stored in the cluster itself. The `RepairView` is rebuilt at every look, from what
+the one controller sees (`Sight`) and from what it has seen without a break (`RepairWatch`).
 
 Invariant: no time counts that the controller did not watch itself. After another server had the
-Lease, after a look that failed, and after this one was frozen, all begins anew.
+Lease, after a look that failed, and after this one was frozen, all timers restart.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class Failure(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Charter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What stands in the cluster about its seats, besides their records.
+    """What the cluster stores about its seats, besides their records.
 
     Args:
         target: how many seats there shall be.
@@ -58,7 +58,8 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         failures: machines that did not become servers, those of the last day.
         barred: machines that are to have no seat, as somebody asked.
         given_up: those of them that never run again, as somebody said: nobody waits for them.
-        second: who became the second server of two. It works again if no third one comes.
+        second: the machine that became the second of two servers. It becomes a worker again if no
+            third one comes.
     """
 
     target: int
@@ -89,7 +90,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RepairPatience:
-    """How long something must be so before it counts: all follow from `repair_after`."""
+    """How long a condition must last before it counts: all follow from `repair_after`."""
 
     repair_after_s: float = 600.0
 
@@ -100,12 +101,14 @@ class RepairPatience:
 
     @property
     def settled_s(self) -> float:
-        """How long a machine must have been there to be chosen without need: waiting long for the
-        dead is no reason to wait long for the living."""
+        """How long a machine must have been here to be chosen without need; at most 10 minutes.
+
+        A long wait for the dead is no reason to wait long for the living.
+        """
         return min(self.repair_after_s, 600.0)
 
     def watched_s(self, beside: int) -> float:
-        """How long a machine must have been there to become a server beside so many others.
+        """How long a machine must have been there to join `beside` other servers.
 
         Beside an even number a minute is enough: should it fail at once, etcd can lose as many
         members as without it. Beside an odd number it could lose one less.
@@ -114,13 +117,13 @@ class RepairPatience:
 
     @property
     def blackout_s(self) -> float:
-        """How long is waited if many vanished at once: somebody will switch them on again."""
+        """How long to wait if many vanished at once: somebody will switch them on again."""
         return self.repair_after_s * 3
 
     @property
     def broken_s(self) -> float:
-        """How long a server may live without working: a k3s that does not bear its settings gets
-        the old ones back before."""
+        """How long a server may live without working: a k3s that fails with new settings gets
+        the old ones back before that."""
         return max(self.blackout_s, 1200.0)
 
 
@@ -137,7 +140,8 @@ class RepairView:
     """The cluster, as the one controller sees it now.
 
     Args:
-        me: the server that asks. It takes no seat from itself: who signs a change keeps its own.
+        me: the server that asks. It takes no seat from itself: the signer of a change keeps its
+            seat.
         charter: what is written down.
         seats: those that hold, as the newest record says.
         members: of etcd, as a majority knows them.
@@ -149,16 +153,15 @@ class RepairView:
         fit: since when they could, without a break.
         strays: workers of which etcd has a member all the same.
         mislabelled: Nodes of workers that Kubernetes takes for servers.
-        restarts: servers whose k3s is to be started anew, and why. Those of `urgent` before all
-            else: their certificates are about to end.
+        restarts: servers whose k3s is due for a restart, and why. Those in `urgent` go first: their
+            certificates expire soon.
         address: the virtual address that all servers want, and are ready for.
-        short: since when fewer servers work than there are to be; None if enough do.
+        short: since when too few servers work; None if enough do.
         seated: since when the machine of the open change has its seat, or came a step further, as
             this controller saw.
         obstacle: why nothing may begin now.
         blackout: many machines vanished at once.
         wall_ms: the time by this machine's wall clock.
-        patience: how long is waited.
     """
 
     me: NodeId
@@ -206,7 +209,7 @@ class RepairView:
         )
 
     def broken(self, now: Instant) -> tuple[Seat, ...]:
-        """Return the seats of machines that live, and whose k3s has been of no use for long.
+        """Return the seats of machines that live, and whose k3s has not worked for a long time.
 
         One that is to go anyway is not waited for.
         """
@@ -242,7 +245,7 @@ def member_of(seat: Seat, members: Collection[Member]) -> Member | None:
 
 @dataclass(frozen=True, slots=True)
 class Write:
-    """Write the charter anew: a change begins, fails, or is done."""
+    """Rewrite the charter: a change begins, fails, or is done."""
 
     charter: Charter
 
@@ -265,7 +268,7 @@ class Remove(Deed):
     """Take a member out of etcd."""
 
     member: Member
-    seen_at: Instant | None = None  # Of the look that this rests on, by the clock of who looked.
+    seen_at: Instant | None = None  # Of the look that this rests on, by the observer's clock.
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,7 +280,7 @@ class HandOver(Deed):
 
 @dataclass(frozen=True, slots=True)
 class Restart(Deed):
-    """Start k3s on this machine anew."""
+    """Restart k3s on this machine."""
 
     why: str
     seen_at: Instant | None = None  # As in `Remove`.
@@ -358,7 +361,7 @@ class _Since:
 
 
 class RepairWatch:
-    """Remembers since when each machine has been as it is now."""
+    """Remembers since when each machine has been in its current state."""
 
     def __init__(self, me: NodeId, patience: RepairPatience) -> None:
         self._me = me
@@ -381,16 +384,9 @@ class RepairWatch:
     ) -> RepairView:
         """Take in one look, and return the whole view.
 
-        Args:
-            sight: what was seen.
-            charter: what is written down, or would be if nothing is.
-            now: the time.
-            seats: those that hold.
-            heard: every node that anybody has a link to.
-            well: those whose k3s works, as they say. Perhaps it cannot be reached from here alone.
-            spares: who could take a seat, best first.
-            workers: all known machines that have none.
-            wall_ms: the wall clock.
+        `heard` are the nodes that any node has a link to. `well` are those that report a working
+        k3s: perhaps only this machine cannot reach it. `workers` are all known machines without a
+        seat, `spares` those that could take one, best first.
         """
         if not sight.unbroken or now - self._last > LEASE_S:
             self._since = _Since()
@@ -483,5 +479,5 @@ def _strays(
 def _kept(
     before: Mapping[_Key, Instant], now_so: Collection[_Key], now: Instant
 ) -> dict[_Key, Instant]:
-    """Return since when each is so: as before, or from now on."""
+    """Return since when the condition holds for each: as before, or from now on."""
     return {one: before.get(one, now) for one in now_so}

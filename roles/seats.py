@@ -5,11 +5,11 @@ was lost: it begins an epoch, and every database of an earlier epoch is stale. A
 changes one seat of a cluster that works: it begins a revision and makes no database stale. Each
 names the record that it follows, so they form chains from the plan on.
 
-Invariant: if two chains of resets part, neither is better, however long it is. That ends when a
+Invariant: if two chains of resets diverge, neither is better, however long it is. That ends when a
 reset in one names the head of the other as ended. If the other has grown meanwhile, nobody has
 chosen between them yet. A node follows the chain whose survivor it is, or that it followed before,
 and otherwise neither. A reset holds against changes that its survivor did not know: it begins an
-epoch, they do not. If two changes part, neither holds.
+epoch, they do not. If two changes diverge, neither holds.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class SeatsChange(
 ):
     """What a server signs when one seat came or went, and etcd's members with it.
 
-    Or when the cluster got another virtual address, its first one, or none any more: then it has a
+    Or when the cluster got another virtual address, its first one, or lost it: then it has a
     `settings_hash`, and no seat changes.
 
     Args:
@@ -332,13 +332,9 @@ def judge(
 
 
 def follow(plan: ClusterPlan | None, records: Records, *, held: bytes, me: NodeId) -> Succession:
-    """Return where `me` stands.
+    """Return where `me` stands among the lawful records; `plan` is None until DONE.
 
-    Args:
-        plan: of the formed cluster; None before that.
-        records: all lawful records known.
-        held: the reset that this node followed last, as it wrote down; empty for none.
-        me: this node.
+    `held` is the digest of the reset that this node last recorded as followed; empty for none.
     """
     if plan is None:
         return Succession()
@@ -390,7 +386,7 @@ def _seats_before(one: SignedReset, plan: ClusterPlan, records: Records) -> tupl
 def _changes_since(
     digest: bytes, records: Records
 ) -> tuple[tuple[SignedChange, ...], tuple[SignedChange, ...]]:
-    """Return the changes that follow a record one by one, and those after them that part."""
+    """Return the changes that follow a record one by one, and those after them that diverge."""
     changes = sorted(
         (one for one in records.values() if isinstance(one, SignedChange)),
         key=lambda one: one.digest,
@@ -407,7 +403,7 @@ def _changes_since(
 def _readdressed(plan: ClusterPlan, chain: _Chain, records: Records) -> int:
     """Return the last epoch in which a seat got another address, or 0.
 
-    One in which another chain was ended counts, too: who followed that took its address there.
+    One in which another chain was ended counts, too: its followers took their addresses from it.
     """
     last = 0
     for reset in chain:

@@ -68,7 +68,7 @@ class Wait:
         on: which machines could end it, as far as that is known.
         fails: it does not pass by itself.
         until: when it ends by itself, if nothing changes.
-        then: what comes next then, as a sentence without its end.
+        then: what comes next then, as a sentence without a full stop.
     """
 
     text: str
@@ -109,8 +109,8 @@ class LeaseState(msgspec.Struct, frozen=True, kw_only=True):
     Args:
         role: what this node is in it.
         until: on the initialiser and on members, when k3s must be down; 0 without a lease.
-        answered: on the initialiser, the voters that let it run on, and when that was asked.
-        last_answer: on a voter, when it last let the initialiser run on, or when this life began.
+        answered: on the initialiser, the voters that renewed it, and when they were asked.
+        last_answer: on a voter, when it last renewed the lease, or when this life began.
         mute: whether this node voted to abandon, and therefore answers no more.
         gave_up: on the initialiser, why it gave the generation up.
         released: whether the initialiser said that nothing of the plan runs any more.
@@ -130,9 +130,9 @@ class LeaseState(msgspec.Struct, frozen=True, kw_only=True):
 class GenesisState(msgspec.Struct, frozen=True, kw_only=True):
     """Genesis as this node knows it.
 
-    Until `phase` is `formed` the cluster is provisional. `may_initialise` is the only leave to run
-    `cluster-init`: STARTED names this node, and its intent is on disk; of a leased plan only while
-    `lease_until` allows it, too.
+    Until `phase` is `formed` the cluster is provisional. `may_initialise` is the only permission to
+    run `cluster-init`: STARTED names this node, and its intent is on disk; of a leased plan only
+    while `lease_until` allows it, too.
     """
 
     phase: GenesisPhase
@@ -153,7 +153,7 @@ class GenesisState(msgspec.Struct, frozen=True, kw_only=True):
     lease: LeaseState | None = None
     history: tuple[PastGeneration, ...] = ()
     spent: frozenset[str] = frozenset()  # CA hashes of abandoned plans: secrets not to be used.
-    rivals: tuple[ClusterPlan, ...] = ()  # Plans of other clusters that came of the same token.
+    rivals: tuple[ClusterPlan, ...] = ()  # Plans of other clusters made with the same token.
     excluded: Mapping[NodeId, str]  # Machines that would vote and are not counted, and why.
     problems: tuple[Finding, ...]
 

@@ -27,10 +27,10 @@ from roles.readiness import K3sReading
 from roles.state import Finding
 
 NAMED_MAX = 3
-"""So many of those that a machine may have been before are looked for: one is enough."""
+"""How many possible former identities of a machine are looked for: one is enough to doubt it."""
 
 CROWD = 32
-"""Of more machines with one number nobody's order is looked at: somebody may make them up."""
+"""If more machines share one number, their order of arrival is ignored: they may be forged."""
 
 NO_ORDER: Mapping[NodeId, int] = {}
 
@@ -40,12 +40,10 @@ def forerunners(
 ) -> dict[NodeId, list[Candidate]]:
     """Return for each node the other identities under which its machine may have voted before.
 
-    Args:
-        willing: the identities that would vote.
-        me: this node. It is strict with itself: only what others say counts.
-        here_since: when each was first here with this node, as a number that grows. A machine
-            that was here before a newcomer is not doubted because of it: it says which others it
-            has met only a moment later. One that never was here may have been any other before.
+    `here_since` numbers the nodes in the order in which they first appeared here. A machine that
+    was here before a newcomer is not doubted because of it: it names the newcomer only a moment
+    later. One that was never here may have been any other. This node is strict with itself: only
+    what others say counts.
     """
     found: defaultdict[NodeId, dict[NodeId, Candidate]] = defaultdict(dict)
     for group in _by_mark(willing):
@@ -136,16 +134,10 @@ def electorate(
 ) -> Electorate:
     """Return which machines vote, as far as this node can tell.
 
-    Args:
-        candidates: everyone ever known, this node included, in any order.
-        me: this node.
-        bounds: this node's bounds.
-        has_voted: whether this node's journal holds a vote.
-        present: the peers connected now; only they count for the settings most have.
-        proven_faulty: those that signed two values for one ballot.
-        settings_matter: False once CLAIM is decided; the plan then says which settings count.
-        quorum_known: in an open network, the largest quorum that this node ever knew of.
-        here_since: in which order they were first here, as in `forerunners`.
+    `candidates` are all machines ever known; only those `present` count for the majority's
+    settings. Settings stop mattering once CLAIM is decided: the plan has them then. `proven_faulty`
+    signed two values for one ballot. `quorum_known` is the largest quorum that this node ever knew
+    of in an open network. `forerunners` explains `here_since`.
     """
     everyone = sorted((c for c in candidates if is_willing(c)), key=lambda c: c.node)
     left_out = next((c.excludes for c in candidates if c.node == me), frozenset()) - {me}
@@ -359,16 +351,11 @@ def _difference(one: Candidate, other: Candidate) -> str:
 
 
 REMEMBERED_MAX = 4096
-"""More nodes than a ledger holds: one that comes with key after key takes no memory."""
+"""More nodes than a ledger holds: an attacker with ever new keys uses up no memory."""
 
 
 class Voter:
-    """This node as a voter: which votes it counts, and whether it votes itself.
-
-    Args:
-        may_vote: whether this node's token and role let it vote.
-        now: when this life of the node began.
-    """
+    """This node as a voter: which nodes it hears and counts, and whether it votes itself."""
 
     def __init__(self, log: DecisionLog, *, may_vote: bool, now: Instant) -> None:
         self._log, self._journal, self._bounds, self._me = log, log.journal, log.bounds, log.me
@@ -417,7 +404,7 @@ class Voter:
     def _as_ever(self, candidate: Candidate) -> Candidate:
         """Return a candidate with all that it ever named, as long as this node lives.
 
-        A daemon that starts anew names most of them a moment later.
+        A restarted daemon names most of them only a moment later.
         """
         before = self._said.get(candidate.node)
         if before is not None:
@@ -436,7 +423,7 @@ class Voter:
         return ", ".join(sorted(self.name(node) for node in nodes))
 
     def recount(self) -> None:
-        """Find out anew who votes, this node included."""
+        """Work out again which machines vote, this one included."""
         self.electorate = electorate(
             self.candidates,
             me=self._me,
@@ -451,10 +438,10 @@ class Voter:
         mine = next((c for c in self.candidates if c.node == self._me), None)
         self._log.left_out = mine.excludes if mine is not None else frozenset()
         if self._bounds.is_open:
-            self._journal.quorum = self.electorate.quorum  # Who was counted once stays counted.
+            self._journal.quorum = self.electorate.quorum  # Once counted, always counted.
 
     def learns(self, quorum: int, voter: NodeId) -> bool:
-        """Take the quorum that a voter signed for one's own, if it is larger.
+        """Take the quorum that a voter signed as this node's own, if it is larger.
 
         It knows voters that this node will hear of later; until then they are counted all the same.
         """

@@ -82,7 +82,7 @@ class Revision:
         return frozenset({seat.node for seat in self.before} ^ {seat.node for seat in now})
 
     def text(self, node: Node) -> str:
-        """Return what it changed and why, as a sentence without its end."""
+        """Return what it changed and why, as a sentence without a full stop."""
         record = self.found.record
         asked = f" (asked for by {record.by})" if record.by != "meshd" else ""
         if not isinstance(record, SeatsChange):

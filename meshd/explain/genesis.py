@@ -1,7 +1,7 @@
-"""How far the decision log is, slot by slot: who proposed, who signed, who has not, and why.
+"""How far the decision log is, slot by slot: proposers, signers, and missing votes.
 
-Everything is read from `GenesisState`, so a slot or a generation more needs no word here. Until the
-cluster has formed it is also said how long k3s may still run, and which machines let it.
+Everything is read from `GenesisState`, so another slot or generation needs no change here. Until
+the cluster has formed it is also said how long k3s may still run, and which machines let it.
 """
 
 from __future__ import annotations

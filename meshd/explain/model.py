@@ -38,7 +38,7 @@ class EntryRef(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class RecordRef(msgspec.Struct, frozen=True, kw_only=True):
-    """A decision: who proposed it with which ballot, and who signed."""
+    """A decision: its proposer, its ballot and its signers."""
 
     key: str  # Of the ledger: genesis/<generation>/<slot>.
     round: int
@@ -79,7 +79,7 @@ class Explanation(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class TriedWay:
-    """What came of the last try to reach a peer through other members."""
+    """The result of the last attempt to reach a peer through other members."""
 
     relays: tuple[NodeId, ...]  # From here to there.
     said: str | None  # Why it did not lead there; None if it did.
@@ -102,9 +102,9 @@ class Contact:
     peer: NodeId | None
     addresses: tuple[str, ...] = ()  # Multiaddrs, newest first.
     ways: tuple[str, ...] = ()  # How they came here: `beacon`, `seed`, `the ledger`, …
-    dialled: bool | None = None  # Who opened the connection; None without one.
+    dialled: bool | None = None  # Whether this node opened the connection; None without one.
     failures: int = 0  # Dials that failed in a row.
-    failure: str | None = None  # What came of the last one.
+    failure: str | None = None  # The result of the last one.
     answers: tuple[tuple[str, str], ...] = ()  # Multiaddr, and what it said to the last one.
     tried: tuple[TriedWay, ...] = ()  # The latest last.
     seen: SeenAt | None = None  # Where the peer sees this node, if it is linked directly.

@@ -1,4 +1,4 @@
-"""By which way this node reaches another one, hop by hop, and why by no other."""
+"""How this node reaches another one, hop by hop, and why it takes no other way."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from meshd.schema import RELAYS_MAX, Way
 
 
 def explain_path(node: Node, given: Given, whose: NodeId) -> Explanation:
-    """Return the way from `node` to `whose`; for itself, how it reaches everybody."""
+    """Return the way from `node` to `whose`; for itself, how it reaches all others."""
     known = node.directory.find(whose) or Known(node=whose)
     if whose == node.me:
         answer, causes = _everybody(node, given)

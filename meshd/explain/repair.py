@@ -25,7 +25,7 @@ _ABOUT = (
 
 
 def explain_repair(node: Node, given: Given, whose: NodeId) -> Explanation:
-    """Return how the servers are cared for, as this node knows it."""
+    """Return how the servers are maintained, as this node knows it."""
     repair = repair_of(node)
     if not node.standing.formed or node.standing.plan is None:
         answer, causes = "servers are replaced once the cluster has formed", []

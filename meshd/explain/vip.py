@@ -1,4 +1,4 @@
-"""Which virtual address there is, who holds it, how that is known, and what would move it."""
+"""The virtual address: which server holds it, how that is known, and what would move it."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _others(node: Node) -> list[Cause]:
 
 
 def _doubled(node: Node) -> list[Cause]:
-    """Say so if two clusters that came of one token both have the address."""
+    """Say so if two clusters made with one token both have the address."""
     return [
         Cause(
             subject="problem",

@@ -26,7 +26,7 @@ RECHECK_S = 2.0
 """How often a clock that was found wrong is read again."""
 
 UNSET_WAIT_S = 120.0
-"""So long k3s waits for a time server if the clock is behind dates that are known. A machine asks
+"""How long k3s waits for a time server if the clock is behind known dates. A machine asks
 one as soon as it has a network. Where there is none, k3s starts nevertheless: well before the
 attempt to form is given up because nothing moves (`STANDSTILL_S` of roles/lease.py)."""
 
@@ -53,7 +53,7 @@ _AGREED = Clocks()
 
 
 class Dates:
-    """Dates that are past: a clock without a battery begins before them, with all of its kind.
+    """Dates that are known to be past. A clock without a battery starts before them.
 
     systemd sets such a clock to the day on which systemd was built, so it looks right. Only a clock
     that no time server has set, as the kernel says, is judged by them.
@@ -72,11 +72,11 @@ class Dates:
         self._signed[author] = max(stamp_ms, self._signed.get(author, 0))
 
     def forget(self, author: NodeId) -> None:
-        """Drop what somebody signed."""
+        """Drop the dates of an author."""
         self._signed.pop(author, None)
 
     def refute(self, wall_ms: int) -> str | None:
-        """Say which date is past that this clock has not reached, if there is one.
+        """Say which past date this clock has not reached, if there is one.
 
         Of the machines' dates the median counts: one whose clock is ahead proves nothing.
         """
@@ -109,7 +109,7 @@ def wait_for_time(clocks: Clocks, why: str | None, running_s: float) -> Clocks:
 
 
 def judge_clocks(directory: Directory, now: Moment) -> Clocks:
-    """Return what is to be made of the clocks of this node and of its neighbours, at `now`."""
+    """Judge the clocks of this node and of its neighbours, at `now`."""
     running_ms = round(now.at * 1000)
     shown = {
         known.node: known.clock_epoch_ms + running_ms

@@ -1,6 +1,6 @@
 """What this node knows of every node: its link to it, and the records that node published.
 
-Invariant: only what a node itself signed stands in `facts`, `k3s`, `ports`, `outlook`, `leaves`,
+Invariant: only what a node itself signed is in `facts`, `k3s`, `ports`, `outlook`, `leaves`,
 `secured`, `excludes` and `neighbours`; only what this node saw itself in `connected`, `link`,
 `path`, `rtt_ms` and `clock_epoch_ms`.
 """
@@ -28,7 +28,7 @@ from roles import Candidate, ClusterPlan, RoleWish, Seat
 NO_PORTS = PortsRecord()
 
 ALL_LINKED_UP_TO = 8
-"""In a network of so many nodes, and of fewer, each keeps a link to every other one
+"""In a network of up to this many nodes, each keeps a link to every other one
 (`meshd.mesh.neighbours`). In a larger one two without a link may reach each other all the same."""
 
 
@@ -44,12 +44,12 @@ class _Changes:
 _REACH = frozenset({"connected", "link", "is_unheard", "neighbours"})
 _LINKS = _REACH | {"path", "relays", "lan", "is_silent", "rtt_ms"}
 _ASIDE = frozenset({"_changes", "_candidate", "since", "clock_epoch_ms", "neighbours", "rtt_ms"})
-"""What no order follows from but by way of the rest."""
+"""Attributes that affect no order, except through the others."""
 
 
 @dataclass(slots=True, kw_only=True)
 class Known:
-    """One node, as seen from here. Its directory notices whatever is changed of it."""
+    """One node, as seen from here. Its directory notices every change to it."""
 
     _changes: _Changes = field(default_factory=_Changes, repr=False, compare=False)
     node: NodeId
@@ -69,8 +69,8 @@ class Known:
     path: PathKind | None = None
     relays: Way = ()  # On the way of the link, or of the last one if that was relayed.
     lan: bool = False  # It is on a LAN with this node, as this node saw.
-    apart: frozenset[NodeId] = frozenset()  # Whom it reaches through relays only, or not at all.
-    not_beside: frozenset[NodeId] = frozenset()  # With whom it shares no control plane.
+    apart: frozenset[NodeId] = frozenset()  # Nodes that it cannot reach directly.
+    not_beside: frozenset[NodeId] = frozenset()  # Nodes that it cannot be a server with.
     is_relayed: bool = False  # Likewise: what became of the link is no evidence about the node.
     is_unheard: bool = False  # It was relayed, and now nobody has a link to it.
     ways: tuple[Way, ...] = ()  # That lead there through other members, best first.
@@ -183,10 +183,10 @@ class Directory:
         self._changes = _Changes()
         self._present: tuple[object, frozenset[NodeId]] = None, frozenset()  # And what it rests on.
         self.behind: frozenset[NodeId] = frozenset()  # Neighbours whose registers are to come.
-        self.relays_exist = False  # Somebody passes connections on, or did.
+        self.relays_exist = False  # Some node relays connections, or did.
         self.links_version = 0  # Grows whenever a link came, went or took another way.
         self.is_new = False  # This is the first life of this node: its disk held nothing of it.
-        self.is_early = True  # This node began just now: who was not heard yet may still be alive.
+        self.is_early = True  # This node just started: nodes not heard yet may still be alive.
         self[me].path = "self"
         self[me].link = "alive"
 
@@ -199,11 +199,11 @@ class Directory:
             return known
 
     def find(self, node: NodeId) -> Known | None:
-        """Return what is known of `node`; unlike `[]`, this makes nobody known."""
+        """Return what is known of `node`; unlike `[]`, this adds no node."""
         return self._known.get(node)
 
     def forget(self, node: NodeId) -> None:
-        """Know no more of a node than its link, if there is one."""
+        """Forget a node, unless it is connected."""
         known = self._known.get(node)
         if known is not None and not known.connected:
             del self._known[node]
@@ -288,8 +288,8 @@ class Directory:
         """Return the nodes that can be reached now: connected, or neighbours of such, and so on.
 
         In a large network a node is connected to a few others only; the rest it knows through the
-        neighbours that those publish. What is held of one that connected just now may be of long
-        ago, so its neighbours count once its newest registers are here.
+        neighbours that those publish. The records of one that has just connected may be stale, so
+        its neighbours count once its newest registers are here.
         """
         rests_on = self._changes.reach, self.behind
         if self._present[0] != rests_on:
@@ -313,7 +313,7 @@ class Directory:
         return frozenset(reached)
 
     def named_by_others(self) -> set[NodeId]:
-        """Return to whom nodes other than this one have links, as far as they can be reached."""
+        """Return the nodes that the other present nodes have links to."""
         present = self.present() - {self.me}
         return {link.peer for node in present for link in self._known[node].neighbours}
 
@@ -325,6 +325,6 @@ class Directory:
             return "suspect" if known.link == "suspect" else "alive"
         if known.link == "left":
             return "left"
-        if known.node in present:  # Those who are still linked to it may lose it, too.
+        if known.node in present:  # Nodes that are still linked to it may lose it, too.
             return "suspect" if known.is_silent else "alive"
         return "suspect" if known.link is None and self.is_early else "failed"

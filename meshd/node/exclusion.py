@@ -20,15 +20,15 @@ from roles import Bounds, Candidate, is_willing
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Exclusion:
-    """What an operator's wish comes to.
+    """The result of an operator's request.
 
     Args:
         excludes: whose votes this node does not count from then on, sorted.
         record: the same for the ledger. Once it is said which alone count, others that come
-            later do not: somebody who makes up machines could go on for ever.
+            later do not: an attacker could keep inventing machines.
         changed: those of them that are new; or, if they are to count again, those.
         voting: the machines whose votes it counts, itself included, here or not.
-        lacking: those of them that count somebody whom this node does not.
+        lacking: those of them that count a machine that this node does not.
     """
 
     excludes: tuple[NodeId, ...]
@@ -48,19 +48,13 @@ def propose_exclusion(
     all_but: bool = False,
     disks_kept: bool = False,
 ) -> Exclusion:
-    """Return what would be, or refuse it.
+    """Return the result of excluding the `named` machines, or refuse it.
 
-    Args:
-        directory: who is known and heard.
-        standing: what is decided.
-        bounds: of this node.
-        named: whom the operator names.
-        undo: they are to count again.
-        all_but: all other voters known are meant, not those that are named.
-        disks_kept: the operator knows that no machine lost its disk, so none was another before.
+    With `undo` they count again. With `all_but` all other known voters are excluded instead. With
+    `disks_kept` the operator vouches that no machine lost its disk.
 
     Raises:
-        MeshdError: why it may not be.
+        MeshdError: why it is refused.
     """
     if standing.formed:
         raise _too_late(directory, named)
@@ -135,7 +129,7 @@ def _pointless(*, is_open: bool) -> MeshdError:
 def _refuse_needed(
     directory: Directory, voters: Mapping[NodeId, Candidate], node: NodeId, *, disks_kept: bool
 ) -> None:
-    """Refuse to leave out this node, who does not vote, and who is only gone with its disk."""
+    """Refuse to exclude this node, one that does not vote, or one that only lost its disk."""
     name = directory.name(node)
     if node == directory.me:
         raise UsageError(
@@ -163,7 +157,7 @@ def _refuse_needed(
 def _successor(
     directory: Directory, voters: Mapping[NodeId, Candidate], node: NodeId
 ) -> str | None:
-    """Return the name of the machine that a node may have been; one that is heard was none."""
+    """Return the name that a lost node's machine may have now; None for a node that is heard."""
     present = directory.present()
     if node in present:
         return None

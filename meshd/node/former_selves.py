@@ -25,14 +25,14 @@ from meshd.schema import Facts
 from roles import is_willing
 
 VOTERS_MAX = 64
-"""That are named. In a fleet with one number each newcomer is news to all others."""
+"""How many voters a node names. In a fleet with one number each newcomer is news to all others."""
 
 IDLE_MAX = 8
-"""Others that are named: enough to show that the number is not one machine's alone."""
+"""How many other nodes it names: enough to show that the number is not one machine's alone."""
 
 
 def acquainted(directory: Directory, said: Facts) -> Facts:
-    """Return what this node says of itself, with the lookalikes that it knows by now.
+    """Return what this node says about itself, with the lookalikes that it knows by now.
 
     A machine that gets its old disk back hears of what it was meanwhile, under another identity.
     That one never comes while this one is here. So a node that has lived before names only those
@@ -71,7 +71,7 @@ def is_common(directory: Directory, mark: str) -> bool:
 def successor_of(directory: Directory, known: Known, present: AbstractSet[NodeId]) -> Known | None:
     """Return the node that the machine of a lost one is now, or None if it is not back.
 
-    Who names itself as another node does is nobody's former self: that Node would be removed.
+    A node that shares its Node's name with another is no former self: that Node would be removed.
     """
     if known.node in present or known.facts is None:
         return None
@@ -87,9 +87,9 @@ def successor_of(directory: Directory, known: Known, present: AbstractSet[NodeId
 def perhaps_former(
     directory: Directory, newcomers: AbstractSet[NodeId], present: AbstractSet[NodeId]
 ) -> list[Known]:
-    """Return the lost nodes that have something in common with one of `newcomers`, who are here.
+    """Return the lost nodes that have something in common with one of the present `newcomers`.
 
-    Somebody may make up hundreds of nodes: not every two of them are compared.
+    An attacker may invent hundreds of nodes, so not every pair is compared.
     """
     marks = {mark for one in newcomers for mark in _marks_of(directory[one])}
     lost = (known for known in directory if known.node not in present)
@@ -153,9 +153,9 @@ def marks_of(keys: Iterable[Signer], node: NodeId) -> Mapping[str, bytes]:
 
 
 def without_copies(facts: Facts, author: NodeId) -> Facts:
-    """Return what a node says of itself, without the marks that it has no proof for.
+    """Return what a node says about itself, without the marks that it has no proof for.
 
-    Older programs publish marks that are no keys. Those stay: nobody of this version has one.
+    Older programs publish marks that are no keys. Those stay: no node of this version has one.
     """
     proofs = dict(zip(facts.fingerprint, facts.proofs, strict=False))
     own = tuple(

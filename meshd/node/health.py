@@ -22,16 +22,11 @@ from roles import LONG_AGO, SERVER_WISHES, ClusterPlan, Finding, GenesisState
 NEW_MACHINE_ID = (
     "`rm -f /etc/machine-id /var/lib/dbus/machine-id; systemd-machine-id-setup; reboot`"
 )
-"""Both files hold the id, and each is made anew of the other."""
+"""Both files hold the id, and each is restored from the other."""
 
 
 def doubled_addresses(directory: Directory, servers: Collection[NodeId]) -> Iterator[Finding]:
-    """Say which machines have one address, and why, as far as it is known.
-
-    Args:
-        directory: who is known.
-        servers: who has a seat, once there is a plan.
-    """
+    """Say which machines share an address, and why, as far as that is known."""
     at: defaultdict[str, list[Known]] = defaultdict(list)
     for known in directory.here():
         if known.node_ip is not None:
@@ -113,7 +108,7 @@ def health_items(
 def _other_addresses(
     directory: Directory, vip: str | None, servers: Collection[NodeId]
 ) -> Iterator[Finding]:
-    """Say who is set up with another virtual address, and who has it on a card and must not."""
+    """Say which machines are set up with another virtual address, or have it and must not."""
     present = directory.present()
     for known in directory.others():
         facts = known.facts
@@ -141,7 +136,7 @@ def _other_addresses(
 def _doubled_address(
     directory: Directory, state: GenesisState, vip: str | None
 ) -> Iterator[Finding]:
-    """Say who holds the virtual address in each of two clusters that came of one token."""
+    """Say which server holds the virtual address in each of two clusters with one token."""
     holders: dict[str, str] = {}
     for plan in (state.plan, *state.rivals) if vip and state.plan is not None else ():
         for record in (directory[seat.node].k3s_in(plan) for seat in plan.seats):
@@ -306,13 +301,13 @@ def settings_apart(directory: Directory, plan: ClusterPlan | None) -> Iterator[F
 
 
 LOOK_EVERY_S = 5.0
-"""So often the node wants its turn at least, to see how late that comes."""
+"""The node asks for a turn at least this often, to see how late it comes."""
 
 LATE_S = 1.0
 """Links, probes and k3s' answers have 2 s and more. A guess: what idle machines show is 0.01 s."""
 
 CALM_S = 30.0
-"""After the last turn that was late. What was found meanwhile is looked at anew in that time."""
+"""After the last turn that was late. What was found meanwhile is checked again in that time."""
 
 HELD_S = 120.0
 
@@ -323,21 +318,17 @@ RESTS_ON_SILENCE = frozenset(
     f"MESH-{number}"
     for number in (3305, 3320, 3321, 3322, 3323, 3324, 3330, 3341, 3346, 6031, 6033, 6034)
 )
-"""Findings that a slow machine would bring about, too: somebody was not heard, or not in time."""
+"""Findings that a slow machine would also cause: a node was not heard, or not in time."""
 
 LOCKED_OUT = ("MESH-3347", "MESH-3348")
-"""The others let this machine in no longer with its token."""
+"""The others no longer accept this machine's token."""
 
 NOT_FOR_OUTSIDERS = RESTS_ON_SILENCE | {"MESH-3102", "MESH-3114"}
 """What a machine finds wrong only because the others do not let it in."""
 
 
 class Lateness:
-    """Tells by turns that come late when this machine is too slow to judge others.
-
-    Args:
-        now: when its life began.
-    """
+    """Notices, from turns that come late, when this machine is too slow to judge others."""
 
     def __init__(self, now: Instant) -> None:
         self.deadline = Instant(now + LOOK_EVERY_S)
@@ -372,7 +363,7 @@ class Lateness:
         """Return what is wrong, without what cannot be known while this machine is slow, or out."""
         is_new = self._now - self._held_since < NEW_HOLDER_S
         items = tuple(one for one in items if not (is_new and one.code == "MESH-6033"))
-        if any(one.code in LOCKED_OUT for one in items):  # The others are well, and let it out.
+        if any(one.code in LOCKED_OUT for one in items):  # The others are fine; they refuse it.
             return tuple(one for one in items if one.code not in NOT_FOR_OUTSIDERS)
         known = tuple(one for one in items if one.code not in RESTS_ON_SILENCE)
         if not self.is_slow or known == items:

@@ -14,13 +14,13 @@ EVENT_TOLD_S = 3600.0
 
 
 class Lately:
-    """Counts by peer, as far as they grew within the last hour."""
+    """The counters of peers that grew within the last hour."""
 
     def __init__(self) -> None:
         self._grew: dict[NodeId, tuple[int, Instant]] = {}
 
     def of(self, counts: Mapping[NodeId, int], now: Instant) -> dict[NodeId, int]:
-        """Return those that grew; it has to be asked now and then, as a growth counts from then."""
+        """Return those that grew; call it regularly: growth is dated when it is seen."""
         for peer, count in counts.items():
             if self._grew.get(peer, (0, now))[0] != count:
                 self._grew[peer] = count, now
@@ -74,11 +74,8 @@ def role_text(
 ) -> str:
     """Return what this node is under the plan, and why.
 
-    Args:
-        directory: who is known.
-        plan: the decided one.
-        wish: this node's `p2p.role`.
-        candidates: those there were when it was made; of an older plan none, as it is not known.
+    `candidates` are those that the plan was made from; empty for an older plan, where they are not
+    known.
     """
     seat = seat_in(plan, directory.me, wish)
     if seat == "none":
@@ -122,16 +119,16 @@ def _state_notes(before: K3sObserved | None, after: K3sObserved) -> list[Note]:
 
 
 class AddressLog:
-    """Notes who serves the virtual address; a holder that is not known for a while is no change."""
+    """Notes which server holds the virtual address; a holder that is briefly unknown is no move."""
 
     def __init__(self) -> None:
         self._holder: str | None = None
         self._is_lost = False
 
     def notes(self, directory: Directory, observed: K3sObserved) -> list[Note]:
-        """Return a line if the address moved, stopped to answer here for long, or answers again.
+        """Return a line if the address moved, has long stopped answering here, or answers again.
 
-        Whom kube-vip's Lease names counts once the address answers.
+        The server that kube-vip's Lease names counts once the address answers.
         """
         was, now = self._holder, observed.vip_holder
         if bool(observed.vip_trouble) != self._is_lost and observed.vip_answers is not None:

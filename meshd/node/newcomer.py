@@ -1,8 +1,8 @@
 """A newcomer's first contact: which cluster it joins if several are heard under one token. Pure.
 
-Invariant: k3s gets no file about a cluster before all whom this node hears were asked, nor while
-two are named here. Who knows no decision yet asks before it reads the first. Whoever joined a
-cluster stays in it, whatever is said later.
+Invariant: k3s gets no file about a cluster before all nodes that this one hears were asked, nor
+while two are named here. A node that knows no decision yet asks before it reads the first. A node
+that joined a cluster stays in it, whatever is said later.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Newcomer:
 
     Args:
         root: names the cluster, if its token does: then it asks nobody, and follows no other.
-        asks_s: how long it asks after it met somebody new; and how long at most, in all.
+        asks_s: how long it asks after it met a new node; and how long at most, in all.
     """
 
     root: bytes = b""
@@ -43,8 +43,8 @@ class FirstContact:
         self._joined = ""  # The cluster that this node had an order for.
         self._has_news = False  # The ledger has decisions that were not looked at.
         self.holds_back = False  # Some of them were not read.
-        self._since: Instant | None = None  # Since when there is a question, and somebody to ask.
-        self._met: frozenset[NodeId] = frozenset()  # Whom this node heard since then.
+        self._since: Instant | None = None  # Since when it has had a node to ask.
+        self._met: frozenset[NodeId] = frozenset()  # The nodes heard since then.
         self._met_at = NEVER  # When the last of them came.
         self._doubt: Finding | None = None
         self._rival_at: Instant | None = None  # When another cluster was named here last.
@@ -53,10 +53,9 @@ class FirstContact:
         self.deadline = NEVER
 
     def may_read(self, *, knows: bool) -> bool:
-        """Whether to read a decision that came into the ledger; else `unread` returns it later.
+        """Whether to read a new decision from the ledger now; if not, `unread` returns it later.
 
-        Args:
-            knows: this node knows a decision: its log judges all others by that one.
+        A node that `knows` a decision reads at once: its log judges all others by that one.
         """
         self._has_news = True
         asks = bool(self._root) or self._asks_s > (0.0, 0.0)
@@ -110,17 +109,18 @@ class FirstContact:
         return standing if self.wait is None else replace(standing, plan=None)
 
     def _has_joined(self, directory: Directory, plan: ClusterPlan) -> bool:
-        # In an open network two clusters can come of an honest vote, and its servers belong to it.
+        # In an open network honest votes can make two clusters, and a server belongs to its own.
         belongs = self._is_open and plan.seat_of(directory.me) is not None
         if belongs or _cluster_of(directory[directory.me]) == plan.cluster_id:
             self._joined = plan.cluster_id
         return self._joined == plan.cluster_id
 
     def _meant(self, directory: Directory) -> list[bytes]:
-        """Return the clusters that this node may be meant for: those that somebody here is in.
+        """Return the clusters that this node may be meant for: those that a present node is in.
 
-        What a thief has left behind keeps nobody waiting. If nobody here is in any, they may all be
-        on their way back. In an open network a half that never formed is no cluster to join.
+        Records that a thief left behind delay no node. If no present node is in any cluster, the
+        members may all be on their way back. In an open network a half that never formed is no
+        cluster to join.
         """
         if self._root:
             return [root for root in self._claims.formed if root == self._root]
@@ -160,9 +160,9 @@ class FirstContact:
 
 
 def greeted(items: Iterable[Finding], directory: Directory) -> Iterator[Finding]:
-    """Yield what is wrong, but that somebody answers at the virtual address of a newcomer's file.
+    """Yield the findings, except that the virtual address in a newcomer's file is taken.
 
-    That is the cluster that it is about to join, if there is one: within seconds it is clear.
+    It may be taken by the cluster that this machine is about to join; that is clear within seconds.
     """
     is_new = not _cluster_of(directory[directory.me])
     may_join = is_new and (directory.is_early or any(_named(directory)))
@@ -184,7 +184,7 @@ def _cluster_of(known: Known) -> str:
 
 
 def _named(directory: Directory) -> set[str]:
-    """Return the clusters that the others who are here say they are in."""
+    """Return the clusters that the other present nodes say they are in."""
     return {_cluster_of(known) for known in directory.here() if known.node != directory.me}
 
 

@@ -78,20 +78,9 @@ from roles.seats import BadRecord, judge, read_seats
 class Node:
     """One member of a network.
 
-    Args:
-        network_id: whose ledger and decision log this is.
-        signer: this node's key.
-        bounds: what the token and the configuration say; equal to those in `facts`.
-        facts: what this node says about itself at start.
-        vip: the virtual address of the cluster, or None.
-        rng: for jitter and choices that need not be agreed.
-        now: when this life begins.
-        entries: what the store held, already decoded.
-        votes: the journal, as the store held it.
-        relaying: what its configuration says about relays.
-        repair_after_s: how long a dead server is waited for.
-        newcomer: how it finds its cluster, if that has formed without it.
-        cluster_name: what people call the cluster, if its file says so.
+    `entries` and `votes` are what the store held. `bounds` must equal those in `facts`. `rng` is
+    for jitter and for choices that need no agreement. `newcomer` says how this node finds a cluster
+    that formed without it.
     """
 
     def __init__(
@@ -171,7 +160,7 @@ class Node:
 
     @property
     def roll(self) -> Roll | None:
-        """Who belongs; None: the token was never replaced."""
+        """Which machines belong; None: the token was never replaced."""
         return self._follow.roll
 
     @property
@@ -181,7 +170,7 @@ class Node:
 
     @property
     def served(self) -> frozenset[NodeId]:
-        """Who has a seat, or ever had one."""
+        """The nodes that have a seat, or ever had one."""
         records = (one.record for one in self._view.records.values())
         return frozenset(s.node for one in (*self.genesis.plans, *records) for s in one.seats)
 
@@ -372,7 +361,7 @@ class Node:
         self._rests_until = Instant(now.at + rest_s(len(self.directory)))
 
     def _conclude(self, now: Moment) -> None:
-        """Order, ask for seals and publish, unless all that this follows from is as it was."""
+        """Order, ask for seals and publish, unless their inputs are unchanged."""
         rests_on = (
             self._view.version,
             self.genesis.state,
@@ -394,7 +383,7 @@ class Node:
         self._write_all(self._registers.due_links(self.directory, now.at), now)
 
     def _meet(self, now: Moment) -> None:
-        """Tell genesis who is known and who is here, if that is not what it was told last."""
+        """Tell genesis which nodes are known and which are here, if that has changed."""
         present = self._view.meet(now)
         self._out += self._view.returned(present)
         self._out += self._ways.follow(present, now.at)
@@ -403,7 +392,7 @@ class Node:
             self._from_genesis(self.genesis.update(*people, now.at), now)
 
     def _follow_genesis(self, now: Moment) -> None:
-        """Take note of what was decided, and let the ledger use it."""
+        """Note what was decided, and let the ledger use it."""
         state, records = self.genesis.state, len(self._view.records)
         before, self._state = self._state, state
         if (before, self._records) == (state, records):
@@ -419,7 +408,7 @@ class Node:
             self._from_ledger(self.replica.reconsider(now), now)
 
     def _follow_roll(self, now: Moment) -> None:
-        """Have the mesh keep to the newest roll, once the disk knows which that is."""
+        """Make the mesh follow the newest roll, once the disk knows which that is."""
         roll, rolls = self._view.follow_roll(), self._view.rolls
         follow = Follow(roll, rolls.copies(), rolls.given)
         if follow == self._follow:

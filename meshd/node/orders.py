@@ -5,7 +5,7 @@ after STARTED; an address to join is another server's own address; before DONE k
 has a deadline.
 
 A server that lost its database cannot join while etcd lists its old member. Only that server knows
-that nothing is left of it, and says so; nobody is removed on what others think of it.
+that nothing is left of it, and says so; no member is removed on the word of others.
 """
 
 from __future__ import annotations
@@ -87,7 +87,7 @@ class Standing:
     def of(cls, state: GenesisState, succession: Succession | None = None) -> Standing:
         """Return what `state` says is decided, and what operators decided since.
 
-        From its slots: a phase that says why this node stopped voting takes back no decision.
+        From its slots: a phase that says why this node stopped voting undoes no decision.
         """
         since = succession or Succession()
         return cls(
@@ -126,13 +126,8 @@ def order_for(
 ) -> ClusterOrder:
     """Return the order for this node.
 
-    Args:
-        directory: who is known, and what they published.
-        wish: this node's own `p2p.role`.
-        standing: what genesis decided.
-        sealed: secrets sealed to this node, by name.
-        hold: why k3s must not be started now, whatever was decided.
-        has_roll: whether the token was ever replaced.
+    `sealed` are the secrets sealed to it, by name. `hold` is why k3s must not start now, whatever
+    was decided. `has_roll` says whether the token was ever replaced.
     """
     order = _order_under_plan(directory, wish=wish, standing=standing, sealed=sealed)
     if standing.succession.revision > 0:
@@ -166,7 +161,7 @@ def order_for(
 
 
 def _belonging(directory: Directory, plan: ClusterPlan) -> Belonging:
-    """Return whose Nodes may exist. A stranger that claims a member's name shuts nobody out."""
+    """Return whose Nodes may exist. A stranger that claims a member's name does not lock it out."""
     names = {seat.node: seat.node_name for seat in plan.seats}
     names |= {one.node: one.facts.node_name for one in directory if one.facts is not None}
     inside = {node for node in names if not directory[node].is_outside}
@@ -325,8 +320,8 @@ def _joined_by_worker(
 ) -> tuple[str, ...]:
     """Return which of the servers a worker can join, best first.
 
-    Those that can say which Nodes are ready come first, and a new worker waits for one. Of any
-    other its k3s hears that it is too early, and waits up to 10 s to ask again.
+    Those that can say which Nodes are ready come first, and a new worker waits for one. Any other
+    tells its k3s that it is too early, and waits up to 10 s to ask again.
     """
     plan = standing.plan
     assert plan is not None
@@ -365,8 +360,8 @@ def _version_at(directory: Directory, order: ClusterOrder) -> str:
 def servers_to_join(directory: Directory, standing: Standing) -> tuple[str, ...]:
     """Return the node addresses of servers that this node can join now, the initialiser's first.
 
-    Once formed, those whose API answers, and of them those not seen as dead. Should there be none:
-    all other seats. After a power cut they are on their way back, and an etcd without a majority
+    Once formed, those whose API answers, and of them those not seen as dead. If there are none: all
+    other seats. After a power cut they are on their way back, and an etcd without a majority
     answers only once enough have started. After a reset a seat may still have its old database:
     only those that had the new one.
     """
@@ -410,7 +405,7 @@ def _joined_at_first(directory: Directory, plan: ClusterPlan) -> Seat | None:
 def _may_have_it(directory: Directory, node: NodeId, standing: Standing) -> bool:
     """Whether a server that does not answer may have the database that is followed here.
 
-    The survivor has it on its own disk, and is only to be told of anybody at all.
+    The survivor has it on its own disk, and only needs some address.
     """
     survivor, record = standing.succession.survivor, directory[node].k3s
     if standing.epoch == 0 or survivor in (node, directory.me):

@@ -1,6 +1,6 @@
-"""The seats of a formed cluster, as the server cares for them that has the Lease. Pure.
+"""The seats of a formed cluster, as the server with the Lease maintains them. Pure.
 
-It puts together what `roles.repair` decides by, turns its steps into effects, and tells all others
+It collects what `roles.repair` needs to decide, turns its steps into effects, and tells all others
 what it does.
 
 Invariant: no record of a changed seat reaches the ledger before the cluster itself has it.
@@ -48,7 +48,7 @@ from roles.seats import BadRecord, SeatsChange, origin_of, read_change, sign_sea
 
 
 def carer_of(directory: Directory, servers: Collection[NodeId]) -> Known | None:
-    """Return which of the servers cares for the others, or did last; None if that is not known."""
+    """Return the server that looks after the others, or did last; None if that is not known."""
     seats = [directory[node] for node in servers]
     turns = {one.node: one.outlook.turn for one in seats if one.outlook is not None}
     return max(
@@ -57,7 +57,7 @@ def carer_of(directory: Directory, servers: Collection[NodeId]) -> Known | None:
 
 
 def outlook_now(directory: Directory, servers: Collection[NodeId]) -> Outlook | None:
-    """Return what comes next, as the server says that cares for the others; None if none can."""
+    """Return what comes next, as the server with the Lease says; None if no server can say."""
     carer = carer_of(directory, servers)
     if carer is None or carer.node not in directory.present():
         return None
@@ -99,7 +99,7 @@ def outlook_of(
 
 
 def _doing(step: RepairStep | Wait | None, charter: Charter, directory: Directory) -> str:
-    """Return what is being done, as a sentence without its end; "" while all waits."""
+    """Return what is being done, as a sentence without a full stop; "" while waiting."""
     match step:
         case None | Wait():
             return ""
@@ -126,15 +126,9 @@ def _change(work: Work | None, directory: Directory) -> str:
 def _taken_out(
     directory: Directory, plan: ClusterPlan, charter: Charter, nodes: Collection[str]
 ) -> tuple[NodeId, ...]:
-    """Return the machines that are not heard, and were taken out of the cluster on purpose.
+    """Return the silent machines that were taken out of the cluster on purpose.
 
-    Somebody said that they never run again, or deleted their Nodes.
-
-    Args:
-        directory: who is known.
-        plan: with the seats that hold now.
-        charter: what was asked for.
-        nodes: the names of all Nodes in Kubernetes.
+    An operator declared them dead, or deleted their Nodes: `nodes` are those that remain.
     """
     present, found = directory.present(), []
     for known in directory:
@@ -183,7 +177,7 @@ class Care:
         return self._told.waits
 
     def health(self, now: Instant) -> Iterator[Finding]:
-        """Yield what repair has waited for so long that somebody should know."""
+        """Yield what repair has waited for long enough to tell the operator."""
         if (why := self.waits_for(now)) and now - self._waits_since >= self.patience.settled_s:
             yield Finding(
                 code="MESH-4045",
@@ -331,16 +325,16 @@ def _restarts(directory: Directory, plan: ClusterPlan) -> dict[NodeId, K3sRecord
 def _new_address(directory: Directory, plan: ClusterPlan) -> Readdress | None:
     """Return the virtual address that all servers' files ask for, once their k3s answers to it.
 
-    Or that there is to be none, once no k3s is to be started anew for that.
+    Or that there is to be none, once no k3s is due for a restart because of it.
     """
     found = set()
     present = directory.present()
     for seat in plan.seats:
         facts, record = directory[seat.node].facts, directory[seat.node].k3s
         if facts is None or record is None or seat.node not in present:
-            return None  # Without its meshd a server would serve the old one on.
+            return None  # Without its meshd a server would keep serving the old one.
         if facts.blocked is not None:
-            return None  # Somebody answers at the new one, say.
+            return None  # For example, the new one is taken.
         if shared_part(record.runs or "") != (record.settings or ""):
             return None
         found.add((facts.vip or "", facts.settings_hash, record.settings or ""))
@@ -353,12 +347,12 @@ def _new_address(directory: Directory, plan: ClusterPlan) -> Readdress | None:
 
 
 def _oldest(directory: Directory) -> int:
-    """Return the newest protocol that all who are here read."""
+    """Return the newest protocol that all present nodes understand."""
     return min((one.facts.protocol_max for one in directory.here() if one.facts), default=1)
 
 
 def _workers(directory: Directory, plan: ClusterPlan) -> list[Seat]:
-    """Return everybody known who has no seat, as if it had one."""
+    """Return every known machine without a seat, as the seat that it would have."""
     return [
         Seat(node=known.node, node_name=known.facts.node_name, node_ip=known.node_ip)
         for known in directory
@@ -409,7 +403,7 @@ def wished(
     """Return the charter as it is to be, or refuse it.
 
     Raises:
-        MeshdError: why it may not be.
+        MeshdError: why it is refused.
     """
     plan = standing.plan
     if plan is None or not standing.formed or plan.seat_of(directory.me) is None:

@@ -1,4 +1,4 @@
-"""`meshd bootstrap reset` as the core sees it: whether it may be, and what everybody is told of it.
+"""`meshd bootstrap reset` as the core sees it: whether it is allowed, and how it is reported.
 
 Pure. Invariants: a reset is refused as long as the cluster may have a majority without it, and as
 long as a seat is neither heard nor named dead by the operator. With `--readdress` a seat's address
@@ -33,7 +33,7 @@ from roles.seats import (
 
 
 def rivals_of(directory: Directory, standing: Standing) -> tuple[SignedReset, ...]:
-    """Return the resets that contradict what this node follows, or refuse who follows neither."""
+    """Return the resets that contradict what this node follows, or refuse if it follows neither."""
     succession = standing.succession
     if succession.rivals and succession.chain[-1:] not in [(one,) for one in succession.rivals]:
         raise MeshdError(
@@ -80,7 +80,7 @@ def refuse_heard(directory: Directory, dead: Sequence[Seat], present: frozenset[
 def refuse_rivals_at_work(
     directory: Directory, standing: Standing, plan: ClusterPlan, rivals: Sequence[SignedReset]
 ) -> None:
-    """Refuse while a database is heard to go on that would go on beside this one's."""
+    """Refuse while a server is heard whose database would keep running beside this one."""
     survivors = {rival.record.survivor for rival in rivals}
     for known in directory.here():
         if known.node == directory.me:
@@ -188,7 +188,7 @@ def rivals_text(directory: Directory, succession: Succession) -> str:
 
 
 class Move(NamedTuple):
-    """An only server that has another address than the cluster knows."""
+    """A single server whose address is not the one that the cluster knows."""
 
     cluster_id: str
     was: str
@@ -286,17 +286,13 @@ def propose_reset(
 ) -> Reset:
     """Return what a reset on this node would do, or refuse it.
 
-    Args:
-        directory: who is known and heard.
-        standing: what is decided.
-        api_answers: whether the API server on this node does.
-        confirm_dead: seats that the operator names dead: hostname, node name or id.
-        readdress: seats that are heard go on at the addresses that they have now.
-        restores: the database comes from a snapshot, because those on all disks are of no use;
-            seats that are heard join it.
+    `api_answers` is about this node's API server. `confirm_dead` names seats by hostname, node name
+    or id. With `readdress` the seats that are heard continue at their current addresses. With
+    `restores` the database comes from a snapshot, because none on the disks is usable, and the
+    seats that are heard join it.
 
     Raises:
-        MeshdError: why it may not be.
+        MeshdError: why it is refused.
     """
     plan = standing.plan
     if plan is None or not standing.formed:
@@ -322,7 +318,7 @@ def propose_reset(
         refuse_rivals_at_work(directory, standing, plan, rivals)
         refuse_at_work(directory, standing, plan)
     if not rivals or restores:
-        # An only server answers on after its address changed, but nobody finds it any more.
+        # A single server still answers after its address changed, but no other node finds it.
         alone = readdress and len(plan.seats) == 1
         refuse_repairable(directory, plan, api_answers=api_answers and not alone)
     refuse_under_way(directory, standing)

@@ -1,8 +1,8 @@
-"""Who gets which secret, and who has to seal it.
+"""Which node gets which secret, and which server seals it.
 
 Invariant: before DONE secrets are sealed to members of the decided plan only; a worker gets the
 agent token and nothing else, an administrator the kubeconfig. The core never sees a secret: it asks
-for ciphertext with `Seal`. In a crowd, which may be made up, the nearest nodes come first.
+for ciphertext with `Seal`. In a crowd, which may be forged, the nearest nodes come first.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from roles import NEVER, VOTES_MAX, ClusterPlan, Finding, is_willing
 from roles.limits import TOKEN, Given, Limits, limits_in
 
 NAMED_MAX = 64
-"""So many links of one node are followed: more than any honest one keeps."""
+"""How many links of one node are followed: more than any honest one keeps."""
 
 VOTERS_MAX = 2 * (2 * VOTES_MAX - 1)
 """Twice the largest network. More than that stop the vote anyway."""
@@ -40,7 +40,7 @@ def rest_s(nodes: int) -> float:
 def places_of(
     directory: Directory, plans: Iterable[ClusterPlan], standing: Standing
 ) -> dict[NodeId, int]:
-    """Return how many links away everybody is whom this node can reach, as those between say.
+    """Return how many links away each reachable node is, as the nodes in between say.
 
     Voters are kept until the cluster has formed: to forget one could start two clusters.
     """
@@ -93,7 +93,7 @@ def secret_in(labelled: str) -> tuple[str, int]:
 
 
 class Seals:
-    """What this node has still to seal, and since when it knows."""
+    """What this node still has to seal, and since when it has known that."""
 
     def __init__(self) -> None:
         self._cluster_id = ""
@@ -117,16 +117,10 @@ class Seals:
     ) -> list[Seal]:
         """Return what this node should seal now, and set `deadline` to when to ask again.
 
-        Args:
-            directory: who is known.
-            standing: what is decided.
-            written: what seat holders have put into the ledger already.
-            holds_secrets: whether this node has the cluster's tokens itself.
-            now: the time.
-            access: what k3s here says can be handed out to administrators.
-            copies: what they have in the ledger.
-            given: who came with limits, and was given the newest secret of the token.
-            wall_ms: the time of day, which ends such limits.
+        `written` and `copies` are what the ledger already holds for nodes and for administrators.
+        `holds_secrets` says whether this node has the cluster's tokens, `access` what k3s here
+        offers administrators. `given` are the machines that came with a limited token and have the
+        newest secret; such tokens expire by `wall_ms`.
         """
         plan, needs = standing.plan, _Needs()
         if plan is not None and access is not None:
@@ -173,7 +167,7 @@ class Seals:
     ) -> list[Effect]:
         """Put a sealed secret into the ledger, unless its cluster was abandoned meanwhile.
 
-        Of several who came at once with the same limits, no more are given it than there may be.
+        If several machines come at once with one limited token, its limit still holds.
         """
         plan, wanted = standing.plan, (event.recipient, event.name)
         if plan is None or event.cluster_id not in ("", plan.cluster_id):
@@ -189,7 +183,7 @@ class Seals:
         return effects
 
     def health(self, directory: Directory) -> Iterator[Finding]:
-        """Say who gets no secret from this server for want of room."""
+        """Say which machines get no secret from this server because the ledger has no room."""
         names = sorted({directory.name(recipient) for recipient, _ in self._no_room})
         if names:
             more = f" and {len(names) - NAMES_SHOWN} more" if len(names) > NAMES_SHOWN else ""
@@ -218,7 +212,7 @@ def _of_nodes(directory: Directory, standing: Standing, plan: ClusterPlan) -> _N
             if (facts := directory[seat.node].facts) is not None
         }
     if serves and _may_vouch(directory, plan):
-        # In a crowd only those that are heard: anybody can make others up.
+        # In a crowd only those that are heard: the others may be forged.
         heard = directory.present() if len(directory) > CROWD else None
         needs |= {
             (known.node, name): (known.facts.sealing_key, wait_s)
@@ -234,7 +228,7 @@ def _of_nodes(directory: Directory, standing: Standing, plan: ClusterPlan) -> _N
 def _of_guests(
     directory: Directory, standing: Standing, plan: ClusterPlan, given: Given, wall_ms: int
 ) -> _Needs:
-    """Return who came with limits, and may have the newest secret of the token."""
+    """Return the machines with a limited token that may have the newest secret."""
     if not standing.formed or plan.seat_of(directory.me) is None:
         return {}
     if wall_ms < CLOCK_MIN_MS or not _may_vouch(directory, plan):
@@ -249,7 +243,7 @@ def _of_guests(
 
 
 def _may_vouch(directory: Directory, plan: ClusterPlan) -> bool:
-    """Whether this server can know who is outside.
+    """Whether this server can know which machines are outside.
 
     The token may have been replaced while it was off. So after a start it first hears what another
     server holds, or waits as long as that takes at most.

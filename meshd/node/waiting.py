@@ -61,7 +61,7 @@ class ClosedPorts:
 
 
 def probes(directory: Directory, plan: ClusterPlan | None) -> tuple[Probe, ...]:
-    """Return what this node has to reach now: on the servers, and on whom it is linked to.
+    """Return what this node has to reach now: on the servers, and on its neighbours.
 
     In a large network others look at the rest, as each node has neighbours.
     """
@@ -132,7 +132,7 @@ def _between(*, of: Known, to: Known) -> Iterator[ClosedPorts]:
 
 
 def _item(group: Sequence[ClosedPorts], settings: Mapping[str, str], *, ours: bool) -> Finding:
-    """Say one thing of all machines of which it is true."""
+    """Return one finding for all machines with the same closed ports."""
     openings, meaning = group[0].openings, _MEANINGS[group[0].answer]
     ports, be = named(openings), "is" if len(openings) == 1 else "are"
     others = [closed.to if ours else closed.of for closed in group]
@@ -245,14 +245,7 @@ def service_health(
 def see_vip(
     directory: Directory, standing: Standing, setting: str | None, observed: K3sObserved | None
 ) -> VirtualAddress:
-    """Return what is known here of the virtual address.
-
-    Args:
-        directory: who is known, and what they published.
-        standing: what was decided.
-        setting: this node's own `kubevip.eip`.
-        observed: what this node saw of k3s and the address itself.
-    """
+    """Return what is known here of the virtual address; `setting` is this node's `kubevip.eip`."""
     plan = standing.plan
     address = plan.vip if plan is not None else setting
     if address is None:
@@ -290,12 +283,12 @@ def see_vip(
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class _Scene:
-    """What is known of everybody's part.
+    """What each node reports about the virtual address.
 
     Args:
         seats: how many servers there are.
         heard: those that are not seen as dead.
-        carriers: of them those with the address on a card.
+        carriers: those of them with the address on an interface.
         leaseholder: the server that kube-vip's Lease names, dead or not.
         trouble: how the address has failed to answer here, for a while; empty if it has not.
         silent: others at which it has failed likewise.
@@ -314,7 +307,7 @@ class _Scene:
     def holder(self) -> Known | None:
         """The server that has the address: of several the one that the Lease names.
 
-        A server of an older version says nothing of its cards: for it the Lease has to do.
+        A server of an older version says nothing about its interfaces, so the Lease decides.
         """
         named = self.leaseholder
         if named in self.carriers:
@@ -357,7 +350,7 @@ def _cause(address: str, scene: _Scene, *, asked_here: bool) -> Finding | str:
     """Return why the address does not answer, as a predicate; text if another finding says it."""
     if 2 * len(scene.heard) <= scene.seats:
         there = f"{len(scene.heard)} of {scene.seats} servers here"
-        return f"is out of reach: {there}"  # MESH-3305 says who is missing.
+        return f"is out of reach: {there}"  # MESH-3305 names the missing ones.
     if not any(one.endpoint for one in scene.heard):
         return "does not answer: no server's API does"  # So does MESH-6032.
     if scene.carriers and scene.trouble != "foreign":
@@ -609,7 +602,7 @@ def _no_way(directory: Directory, plan: ClusterPlan) -> Wait | None:
 
 
 def _lost_majority(directory: Directory, plan: ClusterPlan) -> Wait | None:
-    """Return which servers are missing if no k3s can work for the want of them, else None."""
+    """Return which servers are missing if no k3s can work without them, else None."""
     heard = {one.node for one in heard_servers(directory, plan)}
     if 2 * len(heard) > len(plan.seats):
         return None

@@ -1,8 +1,8 @@
 """The ways between nodes: direct links, relays, addresses of the overlay, and what is wrong there.
 
-Pure. Invariants: a way never has a node twice, and everybody on it relays. A relayed link that ends
-is evidence about the relay alone: whether the node behind it lives is what its other neighbours
-say. Nodes that know the same claims and the same plan agree on who has which overlay address.
+Pure. Invariants: a way never has a node twice, and every node on it relays. A relayed link that
+ends is evidence about the relay alone: whether the node behind it lives is what its other
+neighbours say. Nodes that know the same claims and the same plan agree on the overlay addresses.
 Codes: MESH-3340 to 3343.
 """
 
@@ -24,7 +24,7 @@ from meshd.schema import RELAYS_MAX, PathKind, Way
 from roles import NEVER, ClusterPlan, Finding
 
 TRIES = 64
-"""After so many taken addresses the range is nearly full, and the next free one does."""
+"""After this many taken addresses the range is nearly full, and the next free one will do."""
 
 
 def room_in(network: IPv4Network) -> int:
@@ -33,11 +33,9 @@ def room_in(network: IPv4Network) -> int:
 
 
 def owners(claims: Mapping[NodeId, str], plan: ClusterPlan | None) -> dict[str, NodeId]:
-    """Return whose each address is: a seat's is the plan's, else it is the lower id's.
+    """Return the owner of each address: the plan decides for seats, else the lower id wins.
 
-    Args:
-        claims: the address that each node says it has.
-        plan: the decided one, if any.
+    `claims` are the addresses that the nodes say they have.
     """
     seats = plan.seats if plan is not None and plan.network == "overlay" else ()
     table = {seat.node_ip: seat.node for seat in seats}
@@ -50,16 +48,10 @@ def owners(claims: Mapping[NodeId, str], plan: ClusterPlan | None) -> dict[str, 
 def choose(
     me: NodeId, network: IPv4Network, claims: Mapping[NodeId, str], plan: ClusterPlan | None
 ) -> str | None:
-    """Return the address that this node is to have; None if all are taken.
+    """Return this node's address in `network`; None if all are taken.
 
-    It keeps what it claims for as long as that is its own. Otherwise it takes the first of its own
-    sequence that nobody has.
-
-    Args:
-        me: this node.
-        network: `p2p.meshd.overlay_cidr`.
-        claims: what each node says it has, this one included once it has said so.
-        plan: the decided one, if any.
+    It keeps what it claims as long as it owns that. Otherwise it takes the first free address of
+    its own sequence.
     """
     table = owners(claims, plan)
     seat = plan.seat_of(me) if plan is not None and plan.network == "overlay" else None
@@ -143,7 +135,7 @@ def shares_lan(directory: Directory, known: Known) -> bool:
 
 
 def connections_carried(directory: Directory, present: Collection[NodeId]) -> Counter[NodeId]:
-    """Return how many links of other nodes each node passes on, as their ends publish."""
+    """Return how many links of other nodes each node relays, as their ends publish."""
     ways = {
         frozenset((node, link.peer)): link.relays
         for node, links in current_links(directory).items()
@@ -201,7 +193,7 @@ def observed(known: Known, event: LinkObserved) -> None:
 
 
 def lost_behind_relays(directory: Directory, present: Collection[NodeId]) -> list[Note]:
-    """Note which nodes that were reached through relays nobody hears any more, or again."""
+    """Note which nodes behind relays have fallen silent, or are heard again."""
     notes = []
     for known in directory:
         if not known.is_relayed:
@@ -215,16 +207,11 @@ def lost_behind_relays(directory: Directory, present: Collection[NodeId]) -> lis
 
 
 PAIRS_MIN = 6
-"""Of so many pairs, four nodes, one is asked whether it passes on most."""
+"""From this many pairs on (four nodes), a node checks whether it relays for most of them."""
 
 
 def relay_health(directory: Directory, named: Collection[str]) -> Iterator[Finding]:
-    """Yield what is wrong.
-
-    Args:
-        directory: who is known.
-        named: `p2p.meshd.relays`.
-    """
+    """Yield what is wrong with relays; `named` is `p2p.meshd.relays`."""
     present = directory.present()
     yield from _unknown_relays(directory, named)
     yield from _no_way_to_a_server(directory)
@@ -296,7 +283,7 @@ RTT_UNKNOWN_MS = 100
 """For a link whose round trip was not measured yet: behind those that are known to be short."""
 
 LOOKED_AT_MAX = 512
-"""So many ways of one length to one peer are compared. Where there are more, all are much alike."""
+"""How many ways of one length to one peer are compared. If there are more, they are much alike."""
 
 WAYS_QUIET_S = 0.5
 """Links change in bunches, and while a way is lost the mesh tries the next one by itself."""
@@ -305,7 +292,7 @@ WAYS_QUIET_PER_NODE_S = 0.025
 """In a large network, if that is longer: the ways to 100 nodes take 20 ms to find."""
 
 LinkMap = Mapping[NodeId, Mapping[NodeId, int]]
-"""Whom this node, and each node that relays, reaches directly; with the round trip's class."""
+"""The nodes that this one, and each relay, reaches directly; with the round trip's class."""
 
 
 def links_of(directory: Directory) -> LinkMap:
@@ -336,7 +323,7 @@ def ways(
     """
     found: list[Way] = []
     last = [relay for relay in links if relay not in (own, peer) and peer in links[relay]]
-    # If all pass the same first or last relay, there is no use in looking for two that share none.
+    # If all pass the same first or last relay, no two of them are disjoint.
     narrow = len(last) < 2 or sum(relay in links for relay in links[own]) < 2
     for count in range(1, RELAYS_MAX + 1):
         new = islice(_of_length(links, own, peer, count, last), LOOKED_AT_MAX)
@@ -394,7 +381,7 @@ class RelayWishes:
     """What this node's configuration says about relays.
 
     Args:
-        named: the nodes that are to pass connections on.
+        named: the nodes that should relay connections.
         control_plane: servers may reach each other through relays.
     """
 
@@ -421,9 +408,9 @@ class WayFinder:
         return relay_health(self._directory, self._wishes.named)
 
     def follow(self, present: Collection[NodeId], now: Instant) -> list[Note]:
-        """Take in who reaches whom now, and look at the ways soon; tell who is heard no more.
+        """Take in the current links, look at the ways soon, and report nodes that fell silent.
 
-        Nothing is done as long as nobody relays, nor while all links are as they were.
+        Nothing is done while no node relays, or while the links are unchanged.
         """
         directory = self._directory
         if not directory.relays_exist or self._version == directory.links_version:

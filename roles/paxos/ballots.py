@@ -7,8 +7,8 @@ proposes, and for which it may vote.
 
 Invariants: an answer is returned together with the rows that must be durable before it is sent. A
 ballot number is durable before it is used, and never used twice; a value that any promiser accepted
-is kept; this node votes for its own proposal, durably, before it asks others. Lost messages are
-repaired by asking those again that did not answer.
+is kept; this node votes for its own proposal, durably, before it asks others. A lost message is
+repaired by asking again.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ class Acceptor:
     def accept(self, ask: Accept, value: bytes) -> VoterReply:
         """Vote for the value, unless a higher ballot is promised.
 
-        The caller has seen to it that the ask does not contradict an earlier one.
+        The caller has checked that the request does not contradict an earlier one.
         """
         memory = self._memory
         floor = memory.floor(ask.slot)
@@ -318,7 +318,7 @@ class Proposer:
             poll.votes[vote.sender] = sealed
 
     def refused(self, nack: Nack, now: Instant) -> None:
-        """Give the ballot up if a higher one stands in its way; try again a random time later."""
+        """Give the ballot up if a higher one stands in its way; try again after a random pause."""
         poll = self._matching(nack)
         if poll is None or nack.promised is None or nack.promised <= poll.ballot:
             return
@@ -373,7 +373,7 @@ class Proposer:
         return self.poll.resend_at if self.poll is not None else NEVER
 
     def ask_again(self, now: Instant) -> list[Effect]:
-        """Ask those again that did not answer, if it is time."""
+        """Repeat the request to voters that did not answer, if it is time."""
         poll = self.poll
         if poll is None or now < poll.resend_at:
             return []
@@ -382,7 +382,7 @@ class Proposer:
         return self._to_others(poll.ask.frame, but=poll.answered)
 
     def hasten(self, now: Instant) -> None:
-        """Ask again at once: someone new is here."""
+        """Ask again at once: a new voter is here."""
         if self.poll is not None:
             self.poll.resend_at = now
             self.poll.resend_after_s = RESEND_AFTER_S / 2
@@ -423,9 +423,7 @@ class Proposer:
 class Rounds:
     """Keeps any one voter from using up the ballot numbers of a generation.
 
-    Args:
-        highest: the highest round that this node ever took part in.
-        now: when this life, or this generation, begins.
+    It starts from `highest`, the highest round that this node ever took part in.
     """
 
     def __init__(self, highest: int, now: Instant) -> None:
@@ -468,9 +466,9 @@ class Rounds:
 
     @property
     def deadline(self) -> Instant:
-        """When somebody is heard again; infinite if everybody is."""
+        """When the next shut-out ends; infinite if there is none."""
         return min(self.shut_out.values(), default=NEVER)
 
     def tick(self, now: Instant) -> None:
-        """Hear those again for which that time is over."""
+        """End the shut-outs whose time is over."""
         self.shut_out = {node: until for node, until in self.shut_out.items() if now < until}

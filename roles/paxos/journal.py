@@ -7,13 +7,13 @@
 | `gave-up/<generation>` | it was the initialiser, and never starts k3s in that generation again |
 | `life/<generation>` | it was the initialiser, and how many of its lives began to renew |
 | `down/<generation>` | it was a member, and told its initialiser that its k3s is down, for good |
-| `decided/<generation>/<slot>`, `proof/<node>` | a decision's record; who signed two values |
+| `decided/<generation>/<slot>`, `proof/<node>` | a decision's record; proof of equivocation |
 | `quorum` | in digits: in an open network, the largest quorum that it ever counted or heard of |
 | `doubt` | in words, how it turned out that rows are missing; ends voting whatever it says |
 
 Rows of earlier generations stay, as evidence. The reader of a journal gets all of it or a reason
-not to vote: a row that is damaged, foreign or unknown leaves doubt about what was promised, and
-nobody votes from doubt.
+not to vote: a row that is damaged, foreign or unknown leaves doubt about what was promised, and a
+node in doubt does not vote.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ from roles.state import SLOTS, Slot
 Row = tuple[str, bytes]
 
 QUORUM_DIGITS_MAX = 20
-"""More than any number that a message may sign has."""
+"""More digits than any number that a message can carry."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -140,7 +140,7 @@ class Journal:
     proofs: dict[NodeId, Equivocation] = field(default_factory=dict)
     limits: set[VoteLimits] = field(default_factory=set)  # Bounds ever voted under.
     quorum: int = 0  # The largest ever known of: of a ballot, counted, or heard of.
-    quorum_kept: int = 0  # The same, as far as the row of that name has it.
+    quorum_kept: int = 0  # The same, as the row `quorum` has it.
     damage: str | None = None  # The first row that cannot be read.
     doubt: str | None = None  # How it is known that rows are missing.
 
@@ -149,7 +149,7 @@ class Journal:
         return self.memories.setdefault(generation, Memory(generation=generation))
 
     def look_up(self, generation: int) -> Memory:
-        """Return the same to be read: anybody can ask for generations that nobody took part in."""
+        """Return the same for reading only: a peer can name any generation, and must add none."""
         return self.memories.get(generation) or Memory(generation=generation)
 
     def generation_of(self, root: bytes) -> int | None:
@@ -193,7 +193,7 @@ class Journal:
 
     @property
     def followed(self) -> set[VoteLimits]:
-        """The bounds of those who decided what this node follows; never more than one."""
+        """The bounds of the voters whose decisions this node follows; never more than one."""
         return {decision.limits for decision in self.decisions}
 
     @property
@@ -261,7 +261,7 @@ _ONCE: dict[type[Message], str] = {
     Life: "life",
     Down: "down",
 }
-"""What the rows are called of which a generation has at most one."""
+"""The names of rows that a generation has at most once."""
 
 
 def read_journal(rows: Iterable[Row], *, me: NodeId, network_id: str) -> Journal:

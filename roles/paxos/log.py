@@ -1,4 +1,4 @@
-"""The decision log as one node knows it: what is decided, what may follow, who contradicts itself.
+"""The decision log as one node knows it: what is decided, what may follow, which voters lie.
 
 Invariant: a decision enters only with its proof, and is durable before anyone is told. A formed
 generation is never left for another: what says otherwise is kept as a conflict, and shown.
@@ -43,10 +43,11 @@ from roles.plan import Bounds, ClusterPlan
 from roles.state import NEVER, Effect, KeepVotes, PublishDecision, SendTo, Slot
 
 PUBLISH_AFTER_S = 3.0
-"""A decision that the ledger does not show after this time is put there by whoever knows it."""
+"""A decision that the ledger does not show after this time is put there by any node that knows
+it."""
 
 STRANGERS_MAX = 16
-"""So many proofs about nodes that do not vote, and decisions of other logs, are kept: whoever has
+"""The limit for proofs against nodes that do not vote, and for decisions of other logs: anyone with
 the token can make any number of both."""
 
 SEEN_MAX = 1024
@@ -73,13 +74,13 @@ class DecisionLog:
         self.journal = journal
         self.network_id = network_id
         self.bounds = bounds
-        self._seen: OrderedDict[Subject, Authentic] = OrderedDict()  # Who signed what.
+        self._seen: OrderedDict[Subject, Authentic] = OrderedDict()  # Recent signatures.
         soon = Instant(now + PUBLISH_AFTER_S)
         self._publish_at = {decision.place: soon for decision in journal.decisions}
         self._take_up()
         self.conflicts: dict[Place, Decision] = {}
-        self.voters: tuple[NodeId, ...] = ()  # Who is shown proofs of equivocation.
-        self.left_out: frozenset[NodeId] = frozenset()  # Whom an operator here does not count.
+        self.voters: tuple[NodeId, ...] = ()  # They get proofs of equivocation.
+        self.left_out: frozenset[NodeId] = frozenset()  # Excluded here by an operator.
 
     def _take_up(self) -> None:
         """Follow what the journal has come to hold."""
@@ -121,13 +122,13 @@ class DecisionLog:
 
     @property
     def root(self) -> bytes:
-        """What names the cluster for ever, once it has formed; empty before."""
+        """The permanent name of the cluster, once it has formed; empty before."""
         claim = self.memory.decided.get("claim")
         return root_of(claim) if claim is not None and self.memory.formed else b""
 
     @property
     def may_initialise(self) -> bool:
-        """Whether STARTED is decided for this node, which meant it and did not give up since."""
+        """Whether STARTED is decided for this node, which intended it and has not given up."""
         memory = self.memory
         if not memory.started or memory.formed or memory.gave_up is not None or memory.voided:
             return False
@@ -213,7 +214,7 @@ class DecisionLog:
     def judge_again(self) -> list[Decision]:
         """Return what contradicted the log and fits now that other voters are left out, in order.
 
-        They are not kept as conflicts any more: the caller has to learn them.
+        They are no longer kept as conflicts: the caller has to learn them.
         """
         fit = [
             one
@@ -234,11 +235,11 @@ class DecisionLog:
                 self.conflicts[place] = before[place]
 
     def _is_of_this_log(self, decision: Decision) -> bool:
-        """Whether those who decided it have the bounds of this log.
+        """Whether its voters have the bounds of this log.
 
         Nodes with other bounds have a log of their own under the same token. Its rules of voting
-        are not these, so who voted in one never follows the other; who did not follows the first
-        that it hears of, and votes in none but its own.
+        differ, so a node that voted in one never follows the other. A node that has not voted
+        follows the first that it hears of, and votes only in its own.
         """
         journal = self.journal
         ours = journal.followed or journal.limits
@@ -247,7 +248,7 @@ class DecisionLog:
         return not ours or decision.limits in ours
 
     def _cannot_be(self, decision: Decision) -> bool:
-        """Whether this and what is known cannot both come of one log."""
+        """Whether this and what is known cannot belong to one log."""
         forms = isinstance(decision.value, Done)
         if self._is_of_strangers(decision):
             return True
@@ -260,13 +261,13 @@ class DecisionLog:
     def _is_of_strangers(self, decision: Decision) -> bool:
         """Whether more identities would have voted than ever may, if this were of the log known.
 
-        Fewer than 2q do: that is what the guarantee rests on. So nobody who knows a decision is
-        led away from it with keys that were made for the purpose.
+        Fewer than 2q do: that is what the guarantee rests on. So keys that were made for the
+        purpose cannot lead a node away from a decision that it knows.
         """
         if self.bounds.is_open:
             return False  # There any number may vote.
         if self.me in self.voters and set(self.voters).issuperset(decision.signers):
-            return False  # Of them there are fewer than 2q; what is known may be made up.
+            return False  # These are fewer than 2q; what is known may be forged.
         known = {node for one in self.journal.decisions for node in one.signers}
         known -= self.left_out  # They voted, and others take their place.
         if known and self.journal.has_voted:
@@ -342,7 +343,7 @@ class DecisionLog:
         return effects
 
     def is_published(self, decision: Decision) -> None:
-        """Take note that the ledger holds this decision."""
+        """Note that the ledger holds this decision."""
         known = self.journal.look_up(decision.generation).decided.get(decision.slot)
         if known is not None and known.raw_value == decision.raw_value:
             self._publish_at[decision.place] = NEVER
@@ -363,12 +364,7 @@ class DecisionLog:
 
 
 class ProvenClusters:
-    """The clusters, each named by its root: an id can be used twice by whoever means harm.
-
-    Args:
-        network_id: whose log the records must be of.
-        quorum: how many voters at least must have signed one.
-    """
+    """The clusters that the ledger's records prove, by root: an attacker can reuse an id."""
 
     def __init__(self, *, network_id: str, quorum: int) -> None:
         self._network_id, self._quorum = network_id, quorum

@@ -5,9 +5,9 @@ it means one thing only: no vote can be replayed in another network, among nodes
 or for another value. The names are Lamport's (Paxos Made Simple, 2001, section 2.2). On the wire a
 message is one array, decoded strictly, and its signature is checked first.
 
-A record holds the value and at least a quorum of signed votes for one ballot; who carries it does
-not matter. In an open network the votes sign how many of them are needed. Value types may be added;
-an unknown one is refused, never guessed at.
+A record holds the value and at least a quorum of signed votes for one ballot; it does not matter
+which node carries it. In an open network the votes sign how many of them are needed. Value types
+may be added; an unknown one is refused, never guessed at.
 
 Two messages of one node with two values for one ballot prove that it is faulty, or that its key is
 in use on two machines: an acceptor's vote and a proposer's value are fixed for each ballot.
@@ -128,7 +128,7 @@ class _OfLease(
 
 
 class Renew(_OfLease, frozen=True, kw_only=True, tag="renew"):
-    """The initialiser asks a voter to let its k3s run on."""
+    """The initialiser asks a voter to renew the lease."""
 
 
 class Renewed(_OfLease, frozen=True, kw_only=True, tag="renewed"):
@@ -225,18 +225,12 @@ _frames: msgspec.msgpack.Decoder[Envelope | Decided | Proof] = msgspec.msgpack.D
 
 
 def hash_of(value: bytes) -> bytes:
-    """Return the SHA-256 that signatures carry in the value's stead."""
+    """Return the SHA-256 that signatures carry instead of the value."""
     return hashlib.sha256(value).digest()
 
 
 def seal(message: Message, signer: Signer, value: bytes = b"") -> Authentic:
-    """Sign a message and return it with its frame.
-
-    Args:
-        message: names the signer as its sender.
-        signer: this node's key.
-        value: what the message's value hash stands for.
-    """
+    """Sign a message and return it with its frame; `value` is what its value hash stands for."""
     assert message.sender == signer.node_id
     body = msgspec.msgpack.encode(message)
     envelope = Envelope(body, signer.sign(_DOMAIN + body), value)
@@ -276,7 +270,7 @@ def open_envelope(envelope: Envelope, frame: bytes) -> Authentic:
 
 
 def without_value(sealed: Authentic) -> Authentic:
-    """Return the same signed message, smaller, for those who know the value."""
+    """Return the same signed message, without its value, for nodes that know it."""
     envelope = msgspec.msgpack.decode(sealed.frame, type=Envelope)
     bare = Envelope(envelope.body, envelope.signature)
     return Authentic(sealed.message, b"", msgspec.msgpack.encode(bare))
@@ -321,7 +315,7 @@ class Started(
 
 
 class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="done"):
-    """The cluster stands: enough members vote in etcd. Closes the log."""
+    """The cluster has formed: enough members vote in etcd. Closes the log."""
 
     initialiser: NodeId
     kube_system_uid: str
@@ -331,7 +325,7 @@ class Done(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=T
 class Abandon(
     msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="abandon"
 ):
-    """In STARTED's or DONE's stead: this generation is over, and the next may begin."""
+    """Instead of STARTED or DONE: this generation is over, and the next may begin."""
 
     initialiser: NodeId
     reason: Annotated[str, msgspec.Meta(max_length=512)]
@@ -341,9 +335,9 @@ class Abandon(
 
 
 class Void(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag="void"):
-    """In DONE's stead, in an open network: several plans were decided, and none of them formed.
+    """Instead of DONE, in an open network: several plans were decided, and none of them formed.
 
-    It ends the generation for those who follow any of them, whether STARTED was decided or not.
+    It ends the generation for the followers of all of them, whether STARTED was decided or not.
     """
 
     clusters: Annotated[tuple[str, ...], msgspec.Meta(min_length=2, max_length=16)]  # Sorted.
@@ -391,7 +385,7 @@ class Decision:
 
 
 def root_of(claim: Decision) -> bytes:
-    """Return what names the cluster of a CLAIM for ever: no other value has it."""
+    """Return the permanent name of the cluster of a CLAIM: no other value has it."""
     return hash_of(claim.raw_value)[:ROOT_BYTES]
 
 
@@ -473,12 +467,9 @@ def _shortcoming(value: Started | Done | Abandon, plan: ClusterPlan, slot: Slot)
 
 
 def read_record(record: bytes, *, network_id: str, quorum: int) -> Decision:
-    """Verify a record.
+    """Verify a record of this network's log.
 
-    Args:
-        record: as `Publish` carries it.
-        network_id: whose log it must be of.
-        quorum: how many different voters must have signed; more, if the record's own is higher.
+    It needs `quorum` different signers, or more if its own votes say so.
 
     Raises:
         BadMessage: what is wrong with it; a forged, short or foreign record is never accepted.
