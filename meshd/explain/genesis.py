@@ -18,7 +18,7 @@ from meshd.node import Node, reset_text
 from roles import SERVER_WISHES, GenesisState, LeaseState, SlotState
 
 _MEANINGS = {
-    "claim": "who starts the cluster, and who has a seat",
+    "claim": "which machines get seats, and which starts first",
     "started": "the initialiser may start k3s, once",
     "done": "enough members vote in etcd: the cluster has formed",
 }

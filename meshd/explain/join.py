@@ -192,7 +192,7 @@ def _peer_facts(node: Node, known: Known) -> Cause:
     if known.facts is None:
         return Cause(subject="facts", text="it has said nothing about itself", fulfilled=False)
     software = known.facts.software or "unknown software"
-    text = f"it says who it is: {known.facts.node_name}, {software}"
+    text = f"it identifies itself as {known.facts.node_name}, {software}"
     return Cause(subject="facts", text=text, fulfilled=True, entries=refs)
 
 
