@@ -104,6 +104,11 @@ def run_seed(
     except AssertionError as error:  # A broken promise, or one of the node's own invariants.
         failure = f"at {world.timeline.now:.3f} s: {error if str(error) else _place(error)}"
         world.say(None, f"VIOLATION {failure}")
+    except Exception as error:
+        if strategy is not MESHD:
+            raise
+        # A crash is one seed's failure: a run of many goes on, and names that seed.
+        failure = f"at {world.timeline.now:.3f} s: {error!r} in {_place(error)}"
     return Result(
         seed=seed,
         failure=failure,
@@ -140,10 +145,10 @@ def _uncollected() -> Iterator[None]:
             gc.enable()
 
 
-def _place(error: AssertionError) -> str:
-    """Return where a nameless assertion stands."""
+def _place(error: Exception) -> str:
+    """Return where it was raised."""
     frame = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{frame.filename}:{frame.lineno}: assert {frame.line}"
+    return f"{frame.filename}:{frame.lineno}: {frame.line}"
 
 
 def _run(world: World, strategy: Strategy) -> float:

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from meshd.host.files import write_whole
+from meshd.node import Node
 from simulations.model.many import LEAST, run_seeds, seldom
 from simulations.model.runs import run_seed
 from simulations.model.scenario import legal_bounds, scenario_of
@@ -51,6 +52,12 @@ def test_no_seed_breaks_a_promise_and_every_seed_forms_a_cluster(
     if len(parts) == len(PARTS):  # The last part, in whichever process, judges all.
         missed = seldom(sum(map(Counter, parts), Counter()), len(SEEDS))
         assert not missed, "the runs prove less than they should:\n" + "\n".join(missed)
+
+
+def test_a_crash_fails_its_seed_and_the_next_one_is_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Node, "handle", lambda *_: {}["nothing"])
+    found = [(one.seed, one.failure) for one in run_seeds(range(2), strategy="meshd", jobs=1)]
+    assert [seed for seed, failure in found if "KeyError('nothing') in " in failure] == [0, 1]
 
 
 def test_a_run_that_explored_too_little_is_seen() -> None:
