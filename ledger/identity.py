@@ -72,6 +72,15 @@ def public_key_of(node_id: NodeId) -> bytes:
     return raw[6:]
 
 
+def is_node_id(text: str) -> bool:
+    """Whether a text that a peer sent names a node."""
+    try:
+        public_key_of(NodeId(text))
+    except ValueError:
+        return False
+    return True
+
+
 def verify(node_id: NodeId, signature: bytes, data: bytes) -> bool:
     """Whether `signature` is `node_id`'s over `data`. A pure function, so answers are remembered.
 

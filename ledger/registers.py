@@ -17,7 +17,7 @@ from hashlib import sha256
 from types import MappingProxyType
 
 from ledger.entry import ENTRY_MAX_BYTES, Entry, Unverified, encode_entry
-from ledger.identity import Instant, NodeId, public_key_of
+from ledger.identity import Instant, NodeId, is_node_id, public_key_of
 from ledger.limits import (
     AUTHOR_KEYS_MAX,
     AUTHOR_MAX_BYTES,
@@ -230,7 +230,8 @@ class AuthorRoom:
         if len(registers.since) < STRANGERS_MAX and left > ENTRY_MAX_BYTES + ENTRY_COST_BYTES:
             return tuple(prefixes)
         self._turned_away = {key: till for key, till in self._turned_away.items() if now < till}
-        near = {public_key_of(author)[:4] for author in self._near(now)} - self._turned_away.keys()
+        near = {public_key_of(author)[:4] for author in self._near(now) if is_node_id(author)}
+        near -= self._turned_away.keys()
         return tuple(prefix for prefix in prefixes if prefix in near)
 
     def _near(self, now: Instant) -> Mapping[NodeId, int]:

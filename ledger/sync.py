@@ -413,6 +413,7 @@ class Sync:
         link.stalled = None
         batch: list[bytes] = []
         size = 0
+        link.outbox = {one: None for one in link.outbox if one in self._registers.all}  # Some went.
         for register in tuple(link.outbox):
             encoded = encode_entry(self._registers.all[register])
             size += len(encoded)

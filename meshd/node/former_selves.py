@@ -18,7 +18,7 @@ from collections.abc import Set as AbstractSet
 
 import msgspec
 
-from ledger import NodeId, Signer, public_key_of, verify
+from ledger import NodeId, Signer, is_node_id, verify
 from meshd.events import Note
 from meshd.node.directory import Directory, Known
 from meshd.schema import Facts
@@ -161,18 +161,10 @@ def without_copies(facts: Facts, author: NodeId) -> Facts:
     own = tuple(
         mark
         for mark in facts.fingerprint[:MARKS_MAX]
-        if not _is_key(mark)
+        if not is_node_id(mark)
         or verify(NodeId(mark), proofs.get(mark, b""), _CONTEXT + author.encode())
     )
     return facts if own == facts.fingerprint else msgspec.structs.replace(facts, fingerprint=own)
-
-
-def _is_key(mark: str) -> bool:
-    try:
-        public_key_of(NodeId(mark))
-    except ValueError:
-        return False
-    return True
 
 
 DOMAIN = "mesh"

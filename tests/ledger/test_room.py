@@ -8,7 +8,7 @@ import pytest
 
 from ledger import Entry, KeepEntries, Nearness, NodeId, Replica, Transmit, encode_entry
 from ledger import registers as room_module
-from ledger.messages import Bulk, Pull, decode_frame, encode_frame
+from ledger.messages import Bulk, More, Pull, decode_frame, encode_frame
 from ledger.registers import Registers
 from ledger.sync import digests_of
 from tests.ledger.world import entry_of, lone_world, moment, signer_of
@@ -129,3 +129,29 @@ def asked_for(crowd: Crowd, *numbers: int) -> list[bytes]:
     effects = crowd.replica.receive(PEER, digests, moment(crowd.at))
     sent = [decode_frame(one.frame) for one in effects if isinstance(one, Transmit)]
     return [name for one in sent if isinstance(one, Pull) for name, _ in one.authors]
+
+
+def test_a_link_to_something_that_is_no_node_id_ends_nothing(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    crowd = Crowd(monkeypatch)
+    crowd.hear(entry_of(number) for number in range(10, 14))
+    crowd.near(2, 31)
+    crowd.places |= dict.fromkeys(map(NodeId, ("", "n1", "0 l I", "é")), 2)
+    assert asked_for(crowd, 30, 31) == [signer_of(31).public_key[:4]]
+
+
+def test_an_author_that_goes_while_a_peer_fetches_it_is_left_out(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    crowd = Crowd(monkeypatch)
+    crowd.near(3, *range(10, 16))
+    crowd.hear(entry_of(number, value=bytes(60_000)) for number in range(10, 16))
+    crowd.replica.connected(PEER, moment(crowd.at))
+    everything = tuple((signer_of(number).public_key, ()) for number in range(10, 16))
+    crowd.replica.receive(PEER, encode_frame(Pull(b"salt" * 2, everything)), moment(crowd.at))
+    crowd.near(2, *range(20, 25))
+    crowd.hear(entry_of(number) for number in range(20, 25))
+    (sent,) = crowd.replica.receive(PEER, encode_frame(More()), moment(crowd.at))
+    rest = Bulk((encode_entry(entry_of(15, value=bytes(60_000))),), more=False)
+    assert decode_frame(sent.frame) == rest
