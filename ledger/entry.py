@@ -39,7 +39,7 @@ class Entry:
         author: the only node that can write this register.
         key: 1 to 128 printable ASCII characters, such as `node/<id>/facts`.
         seq: from 1 up; orders a register's entries.
-        stamp_ms: the author's wall clock, for people; nothing decides by it.
+        stamp_ms: the author's wall clock. It exposes clocks that were never set; it orders nothing.
         value: at most 64 KiB; None is a tombstone.
         signature: the author's Ed25519 signature, 64 bytes.
         digest: SHA-256 of everything but the signature, in its encoded form.

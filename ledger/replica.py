@@ -91,7 +91,7 @@ class Replica:
         self._contested: dict[str, int] = {}  # Own key -> a foreign `seq` to be exceeded.
         self._reissued = TokenBucket(REISSUED_PER_S, REISSUED_BURST, now.at)
         self._reissues = 0
-        self._forgotten: Entry | None = None
+        self._unknown_own: Entry | None = None
         self._at = now.at
 
     @property
@@ -142,13 +142,13 @@ class Replica:
         return self._reissues
 
     @property
-    def forgotten(self) -> Entry | None:
+    def unknown_own_entry(self) -> Entry | None:
         """The first entry by this node that a peer knew and its own storage did not.
 
         What a node says is stored before it is sent, so this one was written by another life: the
         storage was lost or is an old copy, or this node's key is in use on two machines.
         """
-        return self._forgotten
+        return self._unknown_own
 
     def get(self, key: str) -> tuple[Entry, ...]:
         """Return what each author holds under `key`, authors sorted, without tombstones.
@@ -311,8 +311,8 @@ class Replica:
                 continue
             if entry is None:
                 continue
-            if entry.author == self._signer.node_id and self._forgotten is None:
-                self._forgotten = entry  # `_examine` returns what is held only if it is new here.
+            if entry.author == self._signer.node_id and self._unknown_own is None:
+                self._unknown_own = entry  # `_examine` returns what is held only if it is new here.
             if self._contest(entry):
                 continue
             if self._registers.merge(entry):

@@ -3,12 +3,15 @@
 In each generation the slots CLAIM, STARTED and DONE are decided in order, each by Paxos among the
 voters; STARTED or DONE may be decided ABANDON instead, and then the next generation begins.
 
-Why there are never two clusters, and which file ensures it:
+Why a network of a fixed size never has two clusters, and which file ensures it:
 
 - A slot has one value. Any two quorums share a voter (`voters` stops this node if more machines
   may vote than that allows), and a voter keeps what it signed on its disk (`paxos.journal`).
 - k3s of two plans never runs at once. It starts only after STARTED, and until DONE it runs only
-  while a quorum lets it. The next plan is made when that time is certainly over (`lease`).
+  while a quorum lets it. The next plan is made when that time is certainly over (`lease`). A plan
+  without a lease is never abandoned once it has started.
+
+An open network has no fixed size, so halves that never met can each form one (`describe._rivals`).
 
 The rules of voting, which `may_vote_for` follows row by row. *x* is the plan's initialiser:
 

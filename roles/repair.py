@@ -5,8 +5,8 @@ crash at any point, continues the change that is recorded. Invariant: no member 
 unless a majority of the others has worked steadily, and one change ends before another begins.
 
 New settings, binaries and certificates need a restart of k3s. The servers restart one at a time,
-each by itself, while it has the Lease and has seen the others work. So a setting with which k3s
-does not start stops one server, and the others are left alone.
+each by itself, while it has the controller's Lease in Kubernetes and has seen the others work. So a
+setting with which k3s does not start stops one server, and the others are left alone.
 
 The rules are generators that read like scripts; the first thing that one yields is what is done.
 """

@@ -2,7 +2,8 @@
 
 The safety argument needs fewer than 2 x quorum identities that ever vote, and that each voter keeps
 its memory until DONE (docs/explanation/genesis.md). These rules notice when either no longer holds.
-Each can only take a vote away, so a wrong view costs time, never safety.
+Each can only take a vote away, so a wrong view costs time, never safety. The exception is an
+operator's exclusion: machines that it leaves out no longer count as too many.
 
 A machine whose disk was erased comes back under a new identity, and must not vote again. Its
 hardware numbers give it away, but makers and templates give one number to many machines. So an

@@ -1,8 +1,8 @@
 """Whether this machine's wall clock may start k3s: judged by those of the voters connected to it.
 
 k3s' certificates are valid from its first start on, so a k3s started in the future cannot be joined
-and one started in the past is refused. Nothing else depends on a wall clock. Invariant: a wrong
-clock only delays a start; it never ends a k3s that runs.
+and one started in the past is refused. No vote and no lease depends on a wall clock. Invariant: a
+wrong clock only delays a start; it never ends a k3s that runs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Voters that an operator takes out of the count on this node, before there is a cluster. Pure.
 
-Invariant: it only ever takes votes away. A machine that is left out here still counts elsewhere,
-and one that may have voted and forgotten it, as with a new disk, is not left out.
+Invariant: a machine that may have voted and forgotten it, as with a new disk, is not left out. A
+machine that is left out here still counts elsewhere. So two full quorums whose operators exclude
+each other form two clusters, as each of them asked for.
 """
 
 from __future__ import annotations

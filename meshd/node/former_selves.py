@@ -4,9 +4,11 @@ Pure. A machine whose disk was replaced gets a new identity, and its old one nev
 mark of its hardware, a public key, shows that two identities are of one machine: each signs its id
 with it, and a machine that copies a mark has no proof for its own id.
 
-Invariants: nothing is decided by former selves, they are only named; a node that is heard is
-nobody's former self. Of the names for other programs, such as `n1.mesh`, none has two addresses,
-and all end in `.mesh`.
+`acquainted` and `without_copies` supply the facts by which `roles.voters` takes votes away. All
+else here only names machines for people.
+
+Invariants: a node that is heard is nobody's former self. Of the names for other programs, such as
+`n1.mesh`, none has two addresses, and all end in `.mesh`.
 """
 
 from __future__ import annotations

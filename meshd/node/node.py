@@ -313,8 +313,8 @@ class Node:
         match event.channel:
             case Channel.LEDGER:
                 self._from_ledger(self.replica.receive(event.peer, event.frame, now), now)
-                if (forgotten := self.replica.forgotten) is not None:
-                    self._from_genesis(self.genesis.contradicted(forgotten.key, now.at), now)
+                if (lost := self.replica.unknown_own_entry) is not None:
+                    self._from_genesis(self.genesis.contradicted(lost.key, now.at), now)
             case Channel.GENESIS:
                 self._from_genesis(self.genesis.receive(event.peer, event.frame, now.at), now)
 

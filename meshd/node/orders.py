@@ -5,7 +5,8 @@ after STARTED; an address to join is another server's own address; before DONE k
 has a deadline.
 
 A server that lost its database cannot join while etcd lists its old member. Only that server knows
-that nothing is left of it, and says so; no member is removed on the word of others.
+that nothing is left of it, and says so; no order removes a member on the word of others. Servers
+that stay silent are replaced by `roles.repair`.
 """
 
 from __future__ import annotations

@@ -469,7 +469,8 @@ def _shortcoming(value: Started | Done | Abandon, plan: ClusterPlan, slot: Slot)
 def read_record(record: bytes, *, network_id: str, quorum: int) -> Decision:
     """Verify a record of this network's log.
 
-    It needs `quorum` different signers, or more if its own votes say so.
+    It needs `quorum` different signers, or more if its own votes say so. Any keys count here:
+    `DecisionLog` refuses a decision by which too many identities would have voted.
 
     Raises:
         BadMessage: what is wrong with it; a forged, short or foreign record is never accepted.

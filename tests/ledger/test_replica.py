@@ -223,12 +223,12 @@ def test_an_own_entry_that_the_disk_does_not_know_is_noticed(disk: tuple[Entry, 
     world.perform(1, world.replicas[1].receive(signer_of(77).node_id, push(past), world.now))
     world.restart(0, {(entry.author, entry.key): entry for entry in disk})
     world.link(0, 1)
-    assert [replica.forgotten for replica in world.replicas] == [None, None]
+    assert [replica.unknown_own_entry for replica in world.replicas] == [None, None]
     world.settle()
-    assert [replica.forgotten for replica in world.replicas] == [past, None]
+    assert [replica.unknown_own_entry for replica in world.replicas] == [past, None]
     world.restart(0)  # From here on the disk knows it, so whoever cares has to remember this.
     world.settle()
-    assert world.replicas[0].forgotten is None
+    assert world.replicas[0].unknown_own_entry is None
 
 
 def test_a_new_life_that_wrote_at_once_still_notices_the_old_one() -> None:
@@ -238,7 +238,7 @@ def test_a_new_life_that_wrote_at_once_still_notices_the_old_one() -> None:
     world.write(0, "facts", b"present")
     world.link(0, 1)
     world.settle()
-    assert world.replicas[0].forgotten == past
+    assert world.replicas[0].unknown_own_entry == past
 
 
 def test_own_entries_that_come_back_are_nothing_forgotten() -> None:
@@ -253,7 +253,7 @@ def test_own_entries_that_come_back_are_nothing_forgotten() -> None:
     newest = push(*world.replicas[1].entries.values())
     for frame in (older, newest):
         world.perform(0, world.replicas[0].receive(world.ids[1], frame, world.now))
-    assert world.replicas[0].forgotten is None
+    assert world.replicas[0].unknown_own_entry is None
 
 
 def test_a_write_settles_what_was_contested() -> None:

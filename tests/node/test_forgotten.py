@@ -49,7 +49,7 @@ def test_a_disk_lost_after_the_cluster_stands_is_no_problem() -> None:
     net.boot(3, ({}, {}))
     net.link(2, 3)
     net.run(5.0)
-    assert net.nodes[3].replica.forgotten is not None
+    assert net.nodes[3].replica.unknown_own_entry is not None
     assert net.nodes[3].genesis.state.phase == "formed"
     assert net.nodes[3].genesis.state.problems == ()
 
@@ -76,7 +76,7 @@ def test_restarts_and_power_cuts_at_any_moment_are_nothing_forgotten(seed: int) 
     for one, two in ((1, 2), (2, 3), (1, 3)):
         net.link(one, two)
     net.run(40.0)
-    assert [net.nodes[number].replica.forgotten for number in net.numbers] == [None] * 3
+    assert [net.nodes[number].replica.unknown_own_entry for number in net.numbers] == [None] * 3
     assert len({node.genesis.state.plan for node in net.nodes.values()}) == 1
     assert set(net.initialisers) == {
         number for number in net.numbers if net.nodes[number].genesis.state.may_initialise
