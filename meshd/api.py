@@ -151,7 +151,7 @@ class StolenWanted(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SecuredWanted(msgspec.Struct, frozen=True, kw_only=True):
-    """What `POST /v1/secured` asks for: status no longer warns of a stolen server."""
+    """What `POST /v1/secured` asks for: status no longer warns about a stolen server."""
 
     node: str
 

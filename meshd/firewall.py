@@ -90,7 +90,7 @@ OPENINGS = (
         port=VXLAN_PORT,
         on="all machines",
         to="all machines",
-        purpose="flannel: what pods of different machines say to each other",
+        purpose="flannel: traffic between pods on different machines",
         only="flannel-backend: vxlan, the default",
     ),
     Opening(

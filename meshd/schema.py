@@ -292,7 +292,7 @@ def sound(record: Record) -> Record:
         Unsound: what is wrong with it.
     """
     if not _texts(record).isprintable():
-        raise Unsound("a text that is not printable")
+        raise Unsound("text that is not printable")
     if isinstance(record, Facts):
         for address in (record.node_ip, record.vip, record.overlay):
             if address is not None:
@@ -320,7 +320,7 @@ def _check_address(text: str) -> None:
     try:
         address = ipaddress.ip_address(text)
     except ValueError as error:
-        raise Unsound(f"no IP address: {text!r}") from error
+        raise Unsound(f"not an IP address: {text!r}") from error
     # What stands behind a % may be any text, and no two machines have the same cards.
     if getattr(address, "scope_id", None) is not None:
         raise Unsound(f"an IP address of a single interface: {text!r}")

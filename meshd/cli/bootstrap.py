@@ -105,7 +105,7 @@ def exclude(nodes: tuple[str, ...], run_dir: Path, *, yes: bool, **wishes: bool)
     type=click.Path(path_type=Path),
     help="Take the database from a k3s etcd snapshot on this machine, if no server has a good one.",
 )
-@click.option("--cluster-id", metavar="ID", help="In place of typing it at the prompt.")
+@click.option("--cluster-id", metavar="ID", help="Give the id here instead of at the prompt.")
 @click.option("--dry-run", is_flag=True, help="Show what would be done, or why it is refused.")
 @run_dir_option
 def reset(
@@ -137,7 +137,9 @@ def reset(
         return
     if cluster_id is None:
         if not sys.stdin.isatty():
-            raise UsageError("MESH-4032", "the cluster's id must be typed, and this is no terminal")
+            raise UsageError(
+                "MESH-4032", "the cluster's id must be typed, and this is not a terminal"
+            )
         cluster_id = click.prompt("\nType the cluster's id to continue", err=True)
     client.post(_PATH, wanted | {"cluster_id": str(cluster_id).strip()}, timeout_s=timeout_s)
     _follow(client)

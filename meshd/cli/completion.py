@@ -15,9 +15,9 @@ def completion(shell: str) -> None:
     """Print a script that completes commands, options and node names.
 
     \b
-    bash   source <(meshd completion bash)      for good: in ~/.bashrc
-    zsh    source <(meshd completion zsh)       for good: in ~/.zshrc
-    fish   meshd completion fish | source       for good: in ~/.config/fish/config.fish
+    bash   source <(meshd completion bash)      permanently: in ~/.bashrc
+    zsh    source <(meshd completion zsh)       permanently: in ~/.zshrc
+    fish   meshd completion fish | source       permanently: in ~/.config/fish/config.fish
     """
     from meshd.cli import meshd
 

@@ -26,14 +26,14 @@ def config() -> None:
     """Check, show and write the configuration."""
 
 
-@config.command(short_help="Show every error of the files.")
+@config.command(short_help="Show every error in the files.")
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE…]")
 @click.option(
     "--format", "form", type=click.Choice(["text", "json", "github"]), default="text",
     show_default=True, help="text: FILE:LINE:COL: message. github: annotations of a workflow.",
 )  # fmt: skip
 def validate(files: tuple[Path, ...], form: str) -> int:
-    """Show every error of FILE… as FILE:LINE:COL: message; exit 6 if there are any.
+    """Show every error in FILE… as FILE:LINE:COL: message; exit 6 if there are any.
 
     The files, folders, or `-` for stdin, are merged in this order, as the daemon would. Without
     FILE: everything that the daemon reads on this machine, kernel command line and environment too.

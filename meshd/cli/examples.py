@@ -13,7 +13,7 @@ import click
 _EXAMPLES = {
     "meshd": """
         meshd config init meshd.yaml    # a file with a new token, for every machine
-        meshd status                    # how far it is, and what is wrong
+        meshd status                    # how far it has come, and what is wrong
         meshd explain role              # why it has its role, in numbered causes
     """,
     "meshd admin-key": """
@@ -32,7 +32,7 @@ _EXAMPLES = {
         meshd admin-key show admin.key > admin.pub
     """,
     "meshd bootstrap": """
-        meshd bootstrap status                                  # who voted, and what is missing
+        meshd bootstrap status                                  # the votes, and what is missing
         meshd bootstrap status -o json
         meshd bootstrap reset --confirm-dead n2 --dry-run       # shows what it would do
     """,
@@ -94,7 +94,7 @@ _EXAMPLES = {
     "meshd demo add": """
         meshd demo add
         meshd demo status                           # it joins by itself
-        meshd demo exec n6 -- meshd explain join    # how far it is
+        meshd demo exec n6 -- meshd explain join    # how far it has come
     """,
     "meshd demo audit": """
         meshd demo audit                            # after any fault: one line for one cluster
@@ -193,7 +193,7 @@ _EXAMPLES = {
     """,
     "meshd k3s-supervisor": """
         meshd k3s-supervisor                        # what the service meshd-k3s runs
-        meshd status                                # how k3s is
+        meshd status                                # the state of k3s
         meshd explain join                          # what it waits for
     """,
     "meshd kairos-provider": """
@@ -229,7 +229,7 @@ _EXAMPLES = {
     "meshd node list": """
         meshd node list
         meshd node list -o json
-        meshd status                                # how they are, and what is wrong
+        meshd status                                # their state, and what is wrong
     """,
     "meshd node remove": """
         meshd node remove n2 --dry-run              # says whether that is possible
@@ -238,7 +238,7 @@ _EXAMPLES = {
     """,
     "meshd node secured": """
         meshd explain MESH-4055                     # what to do after a server was stolen
-        meshd node secured n2                       # that was done: status no longer warns of n2
+        meshd node secured n2                       # that was done: the warning about n2 ends
         meshd status                                # says what else is wrong
     """,
     "meshd plan": """
@@ -247,7 +247,7 @@ _EXAMPLES = {
         meshd plan --control-plane 5 --add 2        # with five servers, and two more machines
     """,
     "meshd reset": """
-        meshd reset                                 # k3s' data are kept aside
+        meshd reset                                 # k3s' data are set aside
         meshd reset --erase                         # nothing is kept
         meshd up                                    # brings the machine back
     """,
@@ -292,7 +292,7 @@ _EXAMPLES = {
         meshd token join --machines 5 --expires friday    # on a server
     """,
     "meshd token rotate": """
-        meshd token rotate --dry-run                # who stays
+        meshd token rotate --dry-run                # which machines stay
         meshd token rotate                          # prints the new token
         meshd token rotate --keep r1                # r1 runs no k3s, and stays
     """,

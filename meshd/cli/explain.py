@@ -71,10 +71,10 @@ def explain(what: str, node: str | None, output: str, run_dir: Path) -> None:
 
     \b
     role     why a node is control plane, worker, or nothing
-    genesis  who proposed, who signed, who has not, and what that waits for
+    genesis  which node proposed, which signed, which have not, and what is missing
     join     how far a node has come, and what stops it
-    vip      who holds the virtual address, how that is known, what would move it
-    path     by which way this node reaches another one, hop by hop, and why by no other
+    vip      which server holds the virtual address, how that is known, what would move it
+    path     how this node reaches another one, hop by hop, and why it takes that path
     repair   which servers work, which were replaced and why, and what is next
 
     MESH-nnnn explains an error code, and codes lists them all: no daemon is needed for that.
@@ -109,7 +109,7 @@ def meaning_of(code: str) -> str:
         raise UsageError(
             "MESH-7018",
             f"no error has the code {code}",
-            cause="it is mistyped, or of another version of meshd",
+            cause="it is mistyped, or from another version of meshd",
         )
     return known[code].render()
 

@@ -75,7 +75,7 @@ def k3s_gate(
         why = why or _without_its_address(state_dir, permit)
     except OSError as error:
         raise MeshdError(
-            "MESH-5033", f"whether k3s may start cannot be told: {in_words(error)}"
+            "MESH-5033", f"cannot tell whether k3s may start: {in_words(error)}"
         ) from error
     if why is not None:
         raise NotPermitted("MESH-5031", f"k3s is not started: {why}")

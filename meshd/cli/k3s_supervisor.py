@@ -14,7 +14,7 @@ from meshd.cli.options import require_readable, state_dir_option
 @click.command(name="k3s-supervisor")
 @state_dir_option
 def k3s_supervisor(state_dir: Path) -> None:
-    """Hold k3s on this machine as the daemon orders, in the foreground.
+    """Supervise k3s on this machine as the daemon directs, in the foreground.
 
     It takes the place of another supervisor. When it ends, k3s keeps running.
     """

@@ -56,7 +56,7 @@ def kubeconfig(
 ) -> None:
     """Write an administrator's kubeconfig to PATH, or to stdout (-, or no PATH).
 
-    On a control-plane node only root gets it. On other nodes it takes a private key that belongs to
+    On a control-plane node only root gets it. On other nodes it needs a private key that belongs to
     one of p2p.meshd.admins.
     """
     if merge and path == "-":
@@ -180,7 +180,9 @@ def private_keys(key_file: str) -> list[X25519PrivateKey]:
         if isinstance(error, OSError):
             why = f"cannot be read: {error.strerror}"
         else:
-            why = "is not text" if isinstance(error, UnicodeDecodeError) else f"is no key: {error}"
+            why = (
+                "is not text" if isinstance(error, UnicodeDecodeError) else f"is not a key: {error}"
+            )
         what = f"{'stdin' if key_file == '-' else key_file} {why}"
         fix = "run it with sudo" if isinstance(error, PermissionError) else ""
         raise MeshdError("MESH-7043", what, fix=fix) from None
@@ -197,7 +199,7 @@ def _servers(status: Json) -> tuple[str, list[str]]:
     endpoint = status["cluster"]["endpoint"]
     if endpoint is None:
         if not urls:
-            raise MeshdError("MESH-7054", "this node knows the address of no server")
+            raise MeshdError("MESH-7054", "this node does not know any server's address")
         _hint(f"no server answers now: {urls[0]} is written, see `meshd status`")
         endpoint = urls[0]
     elif problem := status["vip"].get("problem"):
@@ -308,7 +310,7 @@ def _replace(file: Path, held: str | None, new: str, *, makes_folder: bool) -> s
 
 
 def _refused(path: Path, error: OSError | RuntimeError) -> MeshdError:
-    why = error.strerror if isinstance(error, OSError) else "its links go in a circle"
+    why = error.strerror if isinstance(error, OSError) else "its symbolic links form a loop"
     return MeshdError("MESH-7050", f"{path} cannot be written: {why}; nothing was changed")
 
 

@@ -195,13 +195,13 @@ def _parse(text: str) -> MappingNode | None:
     except yaml.MarkedYAMLError as error:
         mark = error.problem_mark or error.context_mark
         where = f"line {mark.line + 1}: " if mark is not None else ""
-        raise Unreadable(f"{where}{error.problem or 'no YAML'}") from None
+        raise Unreadable(f"{where}{error.problem or 'not YAML'}") from None
     except yaml.YAMLError:
         raise Unreadable("it holds characters that YAML does not allow") from None
     if root is None:
         return None
     if not isinstance(root, MappingNode):
-        raise Unreadable("it is no YAML mapping")
+        raise Unreadable("it is not a YAML mapping")
     kind = _scalar(root, "kind")
     if kind not in {None, "", "Config"}:
         raise Unreadable(f"it is of kind {kind!r}, not Config")
@@ -215,7 +215,7 @@ def _entries(root: MappingNode, kind: str) -> SequenceNode:
         found = SequenceNode(_LIST, [])
         _put(root, kind, found)
     if not isinstance(found, SequenceNode):
-        raise Unreadable(f"line {found.start_mark.line + 1}: {kind} is no list")
+        raise Unreadable(f"line {found.start_mark.line + 1}: {kind} is not a list")
     if found.flow_style and not found.value:
         found.flow_style = False  # `clusters: []`
     for entry in found.value:
@@ -267,8 +267,8 @@ def _refuse_others(lists: dict[str, SequenceNode], access: Access) -> None:
     if "clusters" in held:
         body = _get(_find(lists["clusters"], access.name), "cluster")
         where = _scalar(body, "server") or "an unknown server"
-        raise Taken(f"there {access.name} is a cluster at {where} with another authority")
-    raise Taken(f"there {access.name} stands among {' and '.join(held)}, without its cluster")
+        raise Taken(f"in it, {access.name} is a cluster at {where} with another authority")
+    raise Taken(f"in it, {access.name} is among {' and '.join(held)}, without its cluster")
 
 
 def _is_same_cluster(clusters: SequenceNode, access: Access) -> bool:

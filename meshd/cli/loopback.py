@@ -111,7 +111,7 @@ class _ReplyReader(BaseHTTPRequestHandler):
             hmac.compare_digest(self.server.cookie.encode(), c.encode()) for c in cookies
         )
         if not is_known and not (self._is_same_user() and self.server.admits(ticket)):
-            return self._refuse(401, "this link was used: `meshd ui` prints a new one")
+            return self._refuse(401, "this link has already been used: `meshd ui` prints a new one")
         shown = self.server.pages[paths[0]]
         if rest:
             assert not isinstance(shown, str)
@@ -164,7 +164,7 @@ class _ReplyReader(BaseHTTPRequestHandler):
         self.end_headers()
 
     def _only_read(self) -> None:
-        self._refuse(405, "this page only reads")
+        self._refuse(405, "this page is read-only")
 
     def log_message(self, *_: object) -> None:
         """Say nothing: the terminal is the reader's."""

@@ -56,7 +56,7 @@ def output_option(*kinds: str) -> Callable[[F], F]:
         type=click.Choice(kinds),
         default=kinds[0],
         show_default=True,
-        help="Form of the output.",
+        help="Output format.",
     )
 
 

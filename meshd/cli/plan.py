@@ -25,7 +25,7 @@ _SHUT_OUT_S = 30.0
     help="As if this machine were lost; can be repeated.",
 )  # fmt: skip
 @click.option(
-    "--add", type=click.IntRange(0, NODES_MAX), default=0, help="As if so many were added."
+    "--add", type=click.IntRange(0, NODES_MAX), default=0, help="As if this many were added."
 )
 @click.option(
     "--control-plane", type=click.IntRange(1, NODES_MAX), help="As if there were this many servers."
@@ -72,7 +72,7 @@ def list_nodes(output: str, run_dir: Path) -> None:
     "--keep",
     metavar="NODE",
     multiple=True,
-    help="With --stolen: let this machine stay though it has no Node in Kubernetes.",
+    help="With --stolen: keep this machine although it has no Node in Kubernetes.",
 )
 @click.option("--undo", is_flag=True, help="It may be a server again.")
 @click.option("--dry-run", is_flag=True, help="Only say whether it is possible.")
@@ -124,7 +124,7 @@ def _shut_out(
             click.echo(line)
         return
     if would["again"]:
-        click.echo(f"{name} is shut out already; what was left undone is done now", err=True)
+        click.echo(f"{name} was already shut out; the remaining steps are now done", err=True)
     else:
         ask_first(f"{name} is shut out. New machines will need another token.", yes=yes)
     done = client.post("/v1/stolen", wanted | {"dry_run": False}, timeout_s=_SHUT_OUT_S)
@@ -139,8 +139,8 @@ def _left(name: str, done: Json) -> Iterator[str]:
     if done["kubernetes"]:
         yield f"{name} is out: no machine links with it, and its kubelet can change nothing."
     else:
-        yield f"{name} is out: no machine links with it. Kubernetes has not taken the rest yet, and"
-        yield "your servers keep trying. To see whether it is done, run this command again."
+        yield f"{name} is out: no machine links with it. Kubernetes has not accepted the rest yet,"
+        yield "and your servers keep trying. To see whether it is done, run this command again."
     if done["token"]:
         yield "It knew the token, so that was replaced. Yours need nothing; new machines need this."
     yield from _others_out(name, done)
@@ -157,20 +157,20 @@ def _others_out(name: str, found: Json) -> Iterator[str]:
             yield f"Left out, too: {cell(one)} ({why}). If it is yours, give it the newest token."
 
 
-@node.command("secured", short_help="Say that what a stolen server knew is worth nothing.")
+@node.command("secured", short_help="Confirm that a stolen server's secrets are worthless.")
 @click.argument("name", metavar="NODE", shell_complete=complete_nodes)
 @run_dir_option
 def secured(name: str, run_dir: Path) -> None:
-    """Say that what a stolen server knew is worth nothing by now. Run this on a server.
+    """Confirm that a stolen server's secrets are now worthless. Run this on a server.
 
     Until then the status of each machine warns of it. `meshd explain MESH-4055` says what to do.
     """
     client = Client(run_dir)
     stolen = resolve_node(client.get("/v1/status"), name)
     left = client.post("/v1/secured", {"node": stolen["id"]})["unsecured"]
-    click.echo(f"status no longer warns of {cell(stolen['name'])}")
+    click.echo(f"status no longer warns about {cell(stolen['name'])}")
     if left:
-        click.echo(f"it still does of {', '.join(map(cell, left))}")
+        click.echo(f"it still warns about {', '.join(map(cell, left))}")
 
 
 @click.group()

@@ -104,7 +104,7 @@ def _meaning(leaving: Leaving, *, erase: bool) -> str:
 def _tell_what_is_left(paths: K3sPaths, leaving: Leaving) -> None:
     for folder in (paths.data_dir / "set-aside" / leaving.folder(one) for one in leaving.clusters):
         if folder.exists():
-            print(f"k3s' data lie in {folder}")
+            print(f"k3s' data are in {folder}")
             if not leaving.node_name:
                 print("no other machine has this cluster; this brings it back:")
                 back = f"mv --backup=numbered {folder / paths.server.name} {paths.data_dir}"
@@ -133,7 +133,7 @@ def _look(state_dir: Path, run_dir: Path, paths: K3sPaths) -> tuple[PartInCluste
             return PartInCluster(needed=None, formed=decided.formed), decided
         is_server = read_disk(paths).has_etcd
         standing = PartInCluster(
-            needed="meshd does not run here, so nobody knows" if is_server else None,
+            needed="meshd is not running here, so it cannot tell" if is_server else None,
             formed=in_formed_cluster(state_dir),
             may_have_voted=(state_dir / "meshd.db").exists(),
         )
@@ -212,8 +212,8 @@ def refusal(
         return NotPermitted(
             "MESH-7066",
             f"the others cannot do without this server: {standing.needed}",
-            fix="start meshd and bring the other servers back first; `meshd status` shows them. If "
-            "the whole cluster is to end, run this on each machine: `meshd reset --cluster-id "
+            fix="start meshd and bring the other servers back first; `meshd status` shows them. To "
+            "end the whole cluster, run this on each machine: `meshd reset --cluster-id "
             f"{next(iter(clusters), 'ID')}`",
         )
     if erase and standing.has_fellows and confirmed is None:

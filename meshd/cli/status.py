@@ -109,7 +109,7 @@ def _summary(content: Json) -> str:
         lines.append(("servers", cell(repair.get("doing") or waits)))
     lines.append(("vip", _vip(content["vip"])))
     ledger = content["ledger"]
-    rejected = f", {ledger['rejected']} of others refused" if ledger["rejected"] else ""
+    rejected = f", {ledger['rejected']} from others refused" if ledger["rejected"] else ""
     lines.append(("ledger", f"{ledger['entries']} entries{rejected}"))
     return "\n".join(f"{name:<9}{text}" for name, text in lines)
 

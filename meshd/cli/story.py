@@ -148,7 +148,7 @@ def open_story(file: Path) -> Json:
         text = _unpacked(file) if packed else file.read_text(encoding="utf-8")
         story = story_in(text)
         if isinstance(story, dict) and story.get("api_version", "meshd/v1") != "meshd/v1":
-            raise ValueError(f"it is of a newer version, {story['api_version']}")
+            raise ValueError(f"it is from a newer version, {story['api_version']}")
         msgspec.convert(story, Story)
     except (OSError, EOFError, ValueError, tarfile.TarError, msgspec.ValidationError) as error:
         why = in_words(error) if isinstance(error, OSError) else str(error)
@@ -163,7 +163,7 @@ def _unpacked(file: Path) -> str:
         for member in archive:
             size += member.size + tarfile.BLOCKSIZE
             if size > BYTES_MAX:
-                raise ValueError(f"what is in it is larger than {BYTES_MAX >> 20} MiB")
+                raise ValueError(f"its content is larger than {BYTES_MAX >> 20} MiB")
             if Path(member.name).name == NAME and (content := archive.extractfile(member)):
                 return content.read().decode()
     raise ValueError(f"there is no {NAME} in it: no daemon answered when it was made")

@@ -84,8 +84,8 @@ _CONTENT = {
 def support(file: Path | None, config: tuple[Path, ...], state_dir: Path, run_dir: Path) -> None:
     """Write FILE, a .tar.gz for a bug report, without secrets.
 
-    It lists what is in it, and which names a reader learns. Without the daemon it has less
-    in it.  [default: meshd-support-HOSTNAME-TIME.tar.gz]
+    It lists what is in it, and which names a reader learns. Without the daemon it contains
+    less.  [default: meshd-support-HOSTNAME-TIME.tar.gz]
     """
     from meshd.host.files import replacing
     from meshd.host.machine import read_hostname
@@ -182,7 +182,7 @@ def _versions(status: Mapping[str, object]) -> Iterator[str]:
     cluster = status.get("cluster")
     k3s = cluster.get("k3s_version") if isinstance(cluster, Mapping) else None
     yield f"meshd {package.__version__}"
-    yield f"k3s {k3s or 'unknown: no daemon says it'}"
+    yield f"k3s {k3s or 'unknown: no daemon answers'}"
     try:
         yield platform.freedesktop_os_release()["PRETTY_NAME"]
     except (OSError, KeyError):

@@ -95,8 +95,8 @@ def new(
     "--machines",
     type=int,
     metavar="N",
-    help="Let in so many machines at most, and none after the last day.  [with this, --expires is "
-    f"{LIMITED_FOR} if it is not given]",
+    help="Let in at most this many machines, and none after the last day.  [with this, "
+    f"--expires is {LIMITED_FOR} if it is not given]",
 )
 @_expires
 @_qr
@@ -121,7 +121,9 @@ def join(
 
     if machines is not None:
         if config:
-            raise click.UsageError("--machines goes without --config: the cluster makes the token")
+            raise click.UsageError(
+                "--machines cannot be used with --config: the cluster makes the token"
+            )
         _join_limited(run_dir, machines, expires or LIMITED_FOR, qr=qr)
         return
     last_day = _last_day(expires)
@@ -160,12 +162,12 @@ def show(run_dir: Path, *, qr: bool) -> None:
 
 
 @token.command(short_help="Replace the token: the old one lets no new machine in.")
-@click.option("--dry-run", is_flag=True, help="Only show who stays.")
+@click.option("--dry-run", is_flag=True, help="Only show which machines stay.")
 @click.option(
     "--keep",
     metavar="NODE",
     multiple=True,
-    help="Let this machine stay though it has no Node in Kubernetes, as one that only relays.",
+    help="Keep this machine although it has no Node in Kubernetes, such as a relay.",
 )
 @_qr
 @run_dir_option
@@ -218,7 +220,7 @@ def _replaced_by(run_dir: Path, network_id: str) -> Token | None:
     return newest if is_ours and newest.network.is_of_member else None
 
 
-_NO_LOCK = " A changed program passes that date; --machines makes a token that ends for all."
+_NO_LOCK = " A modified program can ignore that date; with --machines the cluster enforces it."
 _NAMES = " It names this cluster: they join no other."
 _NAMES_NONE = " It names no cluster: made on a machine that is in one, it would."
 
@@ -267,7 +269,7 @@ def _rows(content: Mapping[str, object]) -> Iterator[tuple[str, object]]:
         yield "machines", f"{content['machines']} at most"
         yield "a lock", "yes: the cluster lets in nobody beyond that day or number"
     elif content["expires"] is not None:
-        yield "a lock", "no: each new machine looks at the date itself"
+        yield "a lock", "no: each new machine checks the date itself"
     if content["cluster"]:
         yield "follows", f"the cluster {str(content['cluster'])[:8]} alone"
 
@@ -275,7 +277,7 @@ def _rows(content: Mapping[str, object]) -> Iterator[tuple[str, object]]:
 _CAPABILITIES = {
     "vote": "vote, and become servers or workers",
     "join": "join later as workers, never vote",
-    "relay": "pass connections on only",
+    "relay": "only relay connections",
 }
 
 

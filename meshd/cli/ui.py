@@ -50,7 +50,7 @@ def ui(
     """
     if file is not None:
         if via or saved:
-            raise UsageError("MESH-7082", "FILE goes without --via and --save")
+            raise UsageError("MESH-7082", "FILE cannot be used with --via or --save")
         from meshd.cli.story import open_story
         from meshd.page import document
 

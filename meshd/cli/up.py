@@ -48,7 +48,7 @@ class Shortfall:
 )  # fmt: skip
 @click.option(
     "--k3s-from", metavar="DIR", type=click.Path(path_type=Path),
-    help="Take k3s and its images out of this folder, if they are missing.",
+    help="Take k3s and its images from this folder, if they are missing.",
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Check, and show what would be done.")
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True,
@@ -109,7 +109,7 @@ def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Ite
             "MESH-5043",
             "k3s is not installed on this machine",
             fix=f"run `{INSTALL}`, which does not start it; without internet, "
-            "`meshd up --k3s-from DIR` takes it out of a folder",
+            "`meshd up --k3s-from DIR` takes it from a folder",
         )
     units = tuple(_units())
     is_new_here = bool(units or placed)

@@ -249,7 +249,7 @@ class Progress:
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True)
 @run_dir_option
 def wait(steps: tuple[WaitStep, ...], timeout_s: float, run_dir: Path) -> None:
-    """Wait until the cluster is that far; exit 5 after --timeout, with what is missing.
+    """Wait until the cluster reaches a state; exit 5 after --timeout, with what is missing.
 
     \b
     joined   this node is connected to another one

@@ -207,7 +207,7 @@ def load_join_token(
     if token.network.limits is not None:
         raise NotPermitted(
             "MESH-1016",
-            "this machine's file has a token with limits, which makes no other",
+            "this machine's file has a token with limits, which cannot make another",
             fix="run it where meshd runs as a member of the cluster",
         )
     made = replace(token, bounds=settings.bounds, kind="meshd")

@@ -21,8 +21,8 @@ _HA = "p2p.auto.ha"
 _MOVED = {
     "ha": _HA,
     "auto-ha": _HA,
-    "skip_auto": "p2p.auto.enable, and turn it round",
-    "hybrid": "p2p.vpn.create, and turn it round",
+    "skip_auto": "p2p.auto.enable, and invert its value",
+    "hybrid": "p2p.vpn.create, and invert its value",
     "hybrid_vpn": "p2p.vpn.create",
 }
 """Other keys that Kairos renamed."""

@@ -198,7 +198,8 @@ def _without_effect_on_kubevip(vip: KubeVip, checked: Checked) -> Iterator[Flaw]
         yield checked.about(
             "kubevip.version",
             "MESH-6021",
-            f"kubevip.version has no effect: kubevip.image is {vip.image}, which already says one",
+            f"kubevip.version has no effect: kubevip.image is {vip.image}, which already includes "
+            "one",
             "remove it, or the version in kubevip.image",
         )
     if dict(parse_args(checked.get(KEYS["k3s.args"]) or ())).get("disable-agent") == "true":

@@ -88,7 +88,7 @@ def read_stages(content: Table) -> tuple[tuple[Stage, ...], tuple[Flaw, ...]]:
                 Flaw(
                     code="MESH-1061",
                     origin=given.origins[name] if isinstance(given, Table) else tree.origin,
-                    text=f"stages.{name} is never run: there is no such moment{near}",
+                    text=f"stages.{name} is never run: there is no such stage{near}",
                 )
             )
             continue
@@ -139,16 +139,16 @@ def _step(tree: Tree, number: int) -> StageStep:
         _Odd: it cannot be run.
     """
     if not isinstance(tree, Table):
-        raise _Odd(tree.origin, "it is no mapping")
+        raise _Odd(tree.origin, "it is not a mapping")
     for key in sorted(_DECIDING & tree.entries.keys()):
         if not says_nothing(tree.entries[key]):
-            raise _Odd(tree.origins[key], f"whether {key} fits is not looked at here")
+            raise _Odd(tree.origins[key], f"meshd does not check whether {key} matches")
     conditions = {key: _text(tree, key) for key in _CONDITIONS}
     for key in ("only_os", "only_os_version", "only_arch"):
         try:
             re.compile(conditions[key])
         except re.error as error:
-            raise _Odd(tree.entries[key].origin, f"{key} is no regular expression") from error
+            raise _Odd(tree.entries[key].origin, f"{key} is not a regular expression") from error
     return StageStep(
         name=_text(tree, "name") or str(number),
         commands=tuple(_line(item) for item in _list(tree, "commands")),
@@ -164,18 +164,18 @@ def _if_files(tree: Tree | None) -> Iterator[tuple[str, tuple[str, ...]]]:
     if tree is None or says_nothing(tree):
         return
     if not isinstance(tree, Table) or not tree.entries.keys() <= {"any", "all", "none"}:
-        raise _Odd(tree.origin, "if_files has something else than any, all and none")
+        raise _Odd(tree.origin, "if_files has a key other than any, all and none")
     for kind in tree.entries:
         yield kind, tuple(_line(item) for item in _list(tree, kind))
 
 
 def _file(tree: Tree) -> StageFile:
     if not isinstance(tree, Table):
-        raise _Odd(tree.origin, "a file or folder in it is no mapping")
+        raise _Odd(tree.origin, "a file or folder in it is not a mapping")
     path, mode, encoding = (_text(tree, key) for key in ("path", "permissions", "encoding"))
     owner = _text(tree, "ownerstring") or f"{_text(tree, 'owner')}:{_text(tree, 'group')}"
     if not path.startswith("/"):
-        raise _Odd(tree.origin, "a file or folder in it has no path from / on")
+        raise _Odd(tree.origin, "a file or folder in it has no absolute path")
     try:
         # 0644 is octal to Go's reader, 420 is the same number.
         permissions = int(mode, 8 if mode.startswith("0") else 10) if mode else None

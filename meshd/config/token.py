@@ -95,7 +95,7 @@ def new_token(
         raise ConfigError(
             "MESH-1011",
             "a control plane of 1 needs the number of machines",
-            cause="with one voter enough, two machines that do not see each other would both start",
+            cause="one vote is enough, so two machines that do not see each other would both start",
         )
     bounds = Bounds.bounded(control_plane=control_plane, nodes_max=nodes_max)
     check_nodes_max(bounds.nodes_max, control_plane)
@@ -179,7 +179,7 @@ def decode_token(text: str) -> Token:
     if not _VERSION <= content[0] <= _VERSION_LIMITED:
         raise ConfigError(
             "MESH-1012",
-            f"the token is of version {content[0]}; this meshd reads versions {_VERSION} to "
+            f"the token has version {content[0]}; this meshd reads versions {_VERSION} to "
             f"{_VERSION_LIMITED}",
         )
     dated_to = _FIXED_BYTES + (_DATE_BYTES if content[0] >= _VERSION_EXPIRING else 0)
@@ -335,7 +335,7 @@ def _decode_seeds(content: bytes) -> tuple[str, ...]:
     while content:
         kind, has_key, content = content[0] & 0x7F, content[0] >> 7, content[1:]
         if kind >= len(HOST_KINDS):
-            raise _unreadable("a seed is of a kind this version does not know")
+            raise _unreadable("a seed has a type that this version does not know")
         name = kind >= HOST_KINDS.index("dns")
         size = (4, 16)[kind] if not name else content[0] + 1 if content else 1
         if len(content) < size + 2 + 32 * has_key:
@@ -400,7 +400,7 @@ def read_limits(machines: int, expires: str, today: date, random_bytes: bytes) -
         raise UsageError(
             "MESH-1072",
             f"--expires {expires!r}: that is {last}, more than {LIMITED_DAYS_MAX} days from today",
-            fix="choose a nearer day, and make another token when you need it",
+            fix="choose an earlier day, and make another token when you need it",
         )
     if not 1 <= machines <= MACHINES_MAX:
         raise UsageError(
@@ -434,7 +434,7 @@ def read_expiry(text: str, today: date) -> date:
     except (ValueError, OverflowError):
         raise UsageError("MESH-1072", f"--expires {text!r} is not a day or a period") from None
     if last < today:
-        raise UsageError("MESH-1072", f"--expires {text!r}: that day is over, today is {today}")
+        raise UsageError("MESH-1072", f"--expires {text!r}: that day has passed, today is {today}")
     return last
 
 

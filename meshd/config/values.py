@@ -185,7 +185,7 @@ def title(tree: Tree) -> str:
     if not found or len(found) > NAME_CHARACTERS_MAX or is_null(tree):
         raise Unfit(_found(scalar), fix)
     if not all(one.isprintable() or one in _JOINERS for one in found):
-        raise Unfit("has characters that cannot be seen", fix)
+        raise Unfit("has invisible characters", fix)
     return found
 
 
@@ -470,7 +470,7 @@ def _not_of_a_machine(address: IPv4Address | IPv6Address) -> str | None:
         (address.is_unspecified, "means all addresses of a machine"),
         (address.is_loopback, "always means the machine itself"),
         (address.is_multicast, "belongs to a group, not to one machine"),
-        (address.is_link_local, "works on one cable only"),
+        (address.is_link_local, "works on one link only"),
         (isinstance(address, IPv4Address) and address.is_reserved, "is reserved"),
         (
             isinstance(address, IPv6Address) and address.ipv4_mapped is not None,

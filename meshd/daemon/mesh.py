@@ -54,7 +54,7 @@ async def follow_relay(relay: Relay, tally: Tally, tell: Tell) -> None:
     while True:
         why = await relay.wait_full()
         with suppress(MeshdError):  # The disk refuses: status says so already.
-            await tell("relay_full", f"this machine did not pass a connection on: {why}")
+            await tell("relay_full", f"this machine did not relay a connection: {why}")
         await trio.sleep(FULL_TOLD_S)
 
 

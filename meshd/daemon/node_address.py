@@ -65,7 +65,7 @@ class OwnAddress:
             return None
         cards = f"it has several network interfaces ({', '.join(one.interface for one in choice)})"
         if self._missing <= 0:
-            return f"{cards} and is trying which one leads to the others"
+            return f"{cards} and is finding out which one leads to the others"
         more = "one more machine" if self._missing == 1 else f"{self._missing} more machines"
         return f"{cards} and needs {more} to find out which one leads to the others"
 

@@ -82,7 +82,7 @@ class Operations:
             if scope.cancelled_caught:
                 raise MeshdError(
                     "MESH-2030",
-                    "the disk has not taken it in time",
+                    "the disk did not store it in time",
                     fix="see what `meshd status` says of the disk, and run it again",
                 )
         return {
@@ -123,7 +123,7 @@ class Operations:
                 "MESH-4020",
                 "this node may not run a server yet, it is still waiting: "
                 f"{node.waiting_for or 'it has just started'}",
-                fix="try again in some seconds; `meshd explain join` says more",
+                fix="try again in a few seconds; `meshd explain join` says more",
             )
         if wanted.cluster_id is not None:
             self._begin(proposal, wanted)
@@ -146,7 +146,7 @@ class Operations:
         charter = await self._cluster.edit_charter(change)
         if charter is None:
             raise MeshdError(
-                "MESH-4044", "k3s on this machine does not take the change now; nothing was done"
+                "MESH-4044", "k3s on this machine cannot accept the change now; nothing was done"
             )
         seats = node.standing.plan.seats if node.standing.plan is not None else ()
         return {
@@ -207,7 +207,7 @@ class Operations:
             )
             found = f"the database on this node's disk belongs to {whose}, epoch {database.epoch}, "
             found += f"not to cluster {proposal.cluster_id[:8]}, epoch {proposal.base}"
-        raise MeshdError("MESH-4025", f"{found}: the cluster cannot go on from here")
+        raise MeshdError("MESH-4025", f"{found}: the cluster cannot continue from here")
 
     def _shown(self, node: Node, proposal: Reset, database: Database) -> dict[str, object]:
         names = node.directory.name

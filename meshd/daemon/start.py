@@ -148,7 +148,7 @@ def _open(
     health = [*configured_items(settings)]
     identifiers = hardware_identifiers(os.environ)
     if take_back(state_dir):
-        log.info("state_taken_back", text=f"from {state_dir / RETURNING}, as an operator wished")
+        log.info("state_taken_back", text=f"from {state_dir / RETURNING}, as an operator asked")
     cloned = set_aside_if_cloned(state_dir, identifiers)
     if cloned is not None:
         health.append(_warning("MESH-2013", cloned, advice_on_clones(state_dir)))

@@ -264,10 +264,10 @@ class Tokens:
 def _unwritten(made: Made | None) -> MeshdError:
     if made is None:
         return MeshdError(
-            "MESH-4044", "k3s on this machine does not take the change now; nothing was done"
+            "MESH-4044", "k3s on this machine cannot accept the change now; nothing was done"
         )
     return MeshdError(
         "MESH-4044",
         "k3s on this machine stopped answering before it said whether the token was replaced",
-        fix="`meshd token show` prints the one that holds; try again in some seconds",
+        fix="`meshd token show` prints the current one; try again in a few seconds",
     )

@@ -208,7 +208,7 @@ class View:
         late_s = self._driver.idle_s - STALLED_S
         overdue_s = self._read_moment().at - self._driver.node.deadline
         if late_s > 0 and overdue_s > STALLED_S:
-            return f"the node has had no turn for {self._driver.idle_s:.0f} s"
+            return f"the node has not been scheduled for {self._driver.idle_s:.0f} s"
         return None
 
 

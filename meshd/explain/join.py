@@ -181,7 +181,7 @@ def _peer_connected(node: Node, given: Given, known: Known) -> Cause:
         text = f"not with this node, but with {listed(other.name for other in near)}"
         return Cause(subject="connected", text=text, fulfilled=True, entries=refs)
     state = node.directory.state_of(known, present)
-    text = f"with no node that this one reaches ({state})"
+    text = f"not with any node that this one reaches ({state})"
     if contact is not None and contact.failure is not None:
         text += f"; {_failure(contact)}"
     return Cause(subject="connected", text=text, fulfilled=False)

@@ -28,7 +28,7 @@ TOPICS: tuple[Topic, ...] = tuple(_TOPICS)
 
 
 class NoSuchNode(ValueError):
-    """A word names no node, or several; the text says which there are."""
+    """A name matches no node, or several; the text says which there are."""
 
 
 def explain(node: Node, given: Given, topic: Topic, wanted: str | None) -> Explanation:

@@ -81,7 +81,7 @@ def ask_gate(folder: Path, order: Record) -> str | None:
     if order.get("formed"):
         return None
     last = (said.strip().splitlines() or ["it said nothing"])[-1]
-    return f"whether k3s may start cannot be told: {last}"
+    return f"cannot tell whether k3s may start: {last}"
 
 
 def is_newest(folder: Path, order: Record) -> bool:

@@ -40,7 +40,7 @@ def put_names(names: Mapping[str, str]) -> bool:
         time.sleep(SETTLED_S)
         if _version(file) == before and _write(file, wanted, before):
             return True
-    raise OSError(errno.EBUSY, "somebody writes it again and again", str(file))
+    raise OSError(errno.EBUSY, "something keeps rewriting it", str(file))
 
 
 def _version(file: Path) -> tuple[int, int, int]:

@@ -67,7 +67,7 @@ def volatile_reason(state_dir: Path, mounts: str) -> str | None:
         return None
     _, _, kind, point, options = best
     if kind in VOLATILE_FILESYSTEMS:
-        return f"{point} is a {kind}: its content is lost at a power cut"
+        return f"{point} is a {kind}: its content is lost in a power cut"
     if kind == "overlay":
         upper = next((o[9:] for o in options.split(",") if o.startswith("upperdir=")), None)
         if upper is None:

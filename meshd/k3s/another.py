@@ -1,4 +1,4 @@
-"""Whether a k3s runs on this machine already, whoever started it: two would fight for its ports."""
+"""Whether a k3s is already running here, however it started: two would fight for the ports."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ def running_k3s() -> str | None:
         return None
     unit = _unit_of(found[0])
     if unit == SERVICE:
-        return f"meshd's own k3s runs on this machine already (process {found[0]})"
+        return f"meshd's own k3s is already running on this machine (process {found[0]})"
     remedy = f"end it for good with `systemctl disable --now {unit}`" if unit else "end it"
     started = f" of {unit}" if unit else ""
     return (
-        f"another k3s runs on this machine already (process {found[0]}{started}), and only meshd "
-        f"is to start k3s: {remedy}"
+        f"another k3s is already running on this machine (process {found[0]}{started}), but only "
+        f"meshd may start k3s: {remedy}"
     )
 
 

@@ -237,7 +237,7 @@ async def get(
         return f"k3s does not answer in time (at {path})"
     except NotReached as error:
         if is_caused_by(error, ssl.SSLCertVerificationError):
-            return f"another program than this k3s answers at {client.base}"
+            return f"a program other than this k3s answers at {client.base}"
         return _DEAF
     except NoAnswer:
         return "k3s closed the connection"

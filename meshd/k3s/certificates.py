@@ -28,7 +28,7 @@ URGENT = timedelta(days=14)
 
 
 def renewed_within(version: str | None) -> timedelta:
-    """Return how long before its certificates end a k3s of that version makes new ones."""
+    """Return how long before its certificates expire a k3s of that version makes new ones."""
     numbers = numbers_of(version or "")
     return SOON if numbers >= (1, 33, 1) else SOON_BEFORE
 
@@ -64,7 +64,7 @@ def ending(paths: K3sPaths, wall_ms: int) -> Iterator[Finding]:
     if end is None:
         return
     is_over = end <= datetime.fromtimestamp(wall_ms / 1000, UTC)
-    what = "have ended, and it does not work" if is_over else "end, and then it does not work"
+    what = "have expired, so it does not work" if is_over else "expire, and then it stops working"
     yield Finding(
         code="MESH-5036",
         severity="error" if is_over else "warning",

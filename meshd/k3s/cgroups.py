@@ -19,7 +19,7 @@ _FIRST_WITHOUT_V1 = (1, 35)
 _MAY = re.compile(r"^\s*[\"']?failCgroupV1[\"']?\s*:\s*false\b", re.MULTILINE)
 
 UNIFIED = (
-    "boot it with `systemd.unified_cgroup_hierarchy=1` on the kernel's command line (Kubernetes "
+    "boot it with `systemd.unified_cgroup_hierarchy=1` on the kernel command line (Kubernetes "
     "1.35 and newer need control groups of version 2)"
 )
 
@@ -27,7 +27,7 @@ UNIFIED = (
 def cure(lacks: str) -> str:
     """Return what gives the kernel a control group, as an imperative sentence."""
     return (
-        f"add `cgroup_enable={lacks}` to the kernel's command line (on a Raspberry Pi in "
+        f"add `cgroup_enable={lacks}` to the kernel command line (on a Raspberry Pi in "
         "/boot/firmware/cmdline.txt), and restart the machine"
     )
 

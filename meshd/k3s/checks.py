@@ -109,7 +109,7 @@ def objection(
         )
     if seat == "worker" and disk.has_etcd:
         return (
-            "this node is to be a worker, but its disk holds a server's database of the cluster. "
+            "this node should be a worker, but its disk holds a server's database of the cluster. "
             "If `meshd status` on another machine says that a majority of the servers is ready, "
             "move k3s' server folder away here"
         )

@@ -138,6 +138,6 @@ def _refuse_other_machines(program: Path, architecture: str) -> None:
     if head.startswith(b"\x7fELF") and machine != _ELF_MACHINES[architecture]:
         raise MeshdError(
             "MESH-5041",
-            f"{program} is for another kind of processor than this machine's ({architecture})",
+            f"{program} is not for this machine's kind of processor ({architecture})",
             fix=f"put the one for {architecture} there",
         )

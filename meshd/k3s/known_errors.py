@@ -43,7 +43,7 @@ _HOPELESS = {
         " once another server answers"
     ),
     r"this server is (?:a )?not a member of the etcd cluster": (
-        "etcd knows this server by another address than it has now"
+        "etcd knows this server by an address that it no longer has"
     ),
     r"configured to not run on a host using cgroup v1": (
         f"this machine has control groups of version 1: {UNIFIED}"

@@ -92,10 +92,10 @@ def _why_not(
             f"install {runs} again, or a newer one. To go back, restore the cluster from a backup "
             "that was made with the older version (`meshd bootstrap reset --from-snapshot FILE`)"
         )
-        return "the cluster's data are newer than it", fix
+        return "the cluster's data are from a newer version", fix
     next_one = f"v{before[0]}.{before[1] + 1}"
     fix = f"install a {next_one} first, on all machines, and {offered} once {next_one} runs on all"
-    return "it leaves out a minor version", fix
+    return "it skips a minor version", fix
 
 
 def gives_way(programs: Programs, paths: K3sPaths, order: ClusterOrder, *, loops: bool) -> bool:

@@ -51,7 +51,7 @@ from meshd.k3s_flags import conflict, shared_part
 from meshd.sealing import unseal
 from roles import ClusterPlan, Wait
 
-_OTHER_SECRETS = "the plan was made with other secrets than this node has: its state was lost"
+_OTHER_SECRETS = "the plan was made with secrets that this node does not have: its state was lost"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

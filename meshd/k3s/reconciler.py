@@ -76,7 +76,9 @@ class Reconciler:
                 refusals[found] = refused(error)
                 self._complain(type(found).__name__, refusals[found].text)
             if isinstance(found, NoteReset) and self._clock() - began >= OLD_S:
-                return here, waiting("a look at what the others said while the database was copied")
+                return here, waiting(
+                    "a check of what the others said while the database was copied"
+                )
             if isinstance(found, Extend | Run):  # Nothing on the disk is other than before.
                 here = replace(here, held=self._executor.hostinit.look())
             else:

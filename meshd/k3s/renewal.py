@@ -35,8 +35,8 @@ class Renewal:
     """Remembers for which end of its certificates k3s was restarted: once has to be enough.
 
     `folder` is that of k3s' holder. `runs` is the digest of the settings of the k3s that runs, as
-    far as it is known. `urgent`: its certificates are about to end. `is_over`: they have ended, and
-    it does not work: it needs no turn to start anew. `takes_up`: another k3s is to run then.
+    far as it is known. `urgent`: its certificates are about to end. `is_over`: they have expired,
+    so it does not work: it needs no turn to start anew. `takes_up`: another k3s is to run then.
     `finding`: why what is installed is not taken up. `done`: how often k3s was restarted, and why
     the last time.
     """
@@ -73,7 +73,7 @@ class Renewal:
         why, ends, self.urgent, takes_up = "", None, False, False
         self.is_over = held.pid is not None and launch is None and self._has_outlived(wall_ms)
         if self.is_over:
-            why, self.urgent = "its certificates have ended", True
+            why, self.urgent = "its certificates have expired", True
         elif held.pid is not None and launch is not None:
             held = self._made_of(held, launch)
             offer = judge(programs.running(held), programs, self._paths, order)
@@ -82,7 +82,7 @@ class Renewal:
             ends = soon_end(self._paths, wall_ms, renewed_within(held.version))
             others = changed(held.read or {}, dict(launch.lies))
             if ends is not None and (ends != self._renewed or held.pid == self._ends):
-                why = f"its certificates end on {ends:%Y-%m-%d}"
+                why = f"its certificates expire on {ends:%Y-%m-%d}"
                 self.urgent = soon_end(self._paths, wall_ms, URGENT) is not None
             elif held.settings != launch.settings:
                 why = "its settings were changed"

@@ -57,7 +57,7 @@ def reset_membership(order: ClusterOrder, here: Here, now: float, refused: Refus
         elif opposed is not None:  # An attempt may have changed the database.
             yield _to(reset, "undoing", why=opposed)
         elif now < here.hears_until:
-            yield waiting("a moment to hear whether a server that was to be dead is back")
+            yield waiting("a moment to hear whether a server that was named dead is back")
     yield from _STAGES[reset.stage](reset, order, here, now, refused)
 
 
@@ -70,7 +70,7 @@ def against(reset: Reset, order: ClusterOrder) -> str | None:
         return f"the API server of {' and '.join(order.serving)} answers again"
     back = [seat for seat in (*reset.dead, *reset.rivals) if seat.node in order.heard]
     names = ", ".join(dict.fromkeys(seat.node_name for seat in back))
-    return f"{names}, which was to be dead, is heard again" if back else None
+    return f"{names}, which was named dead, is heard again" if back else None
 
 
 def _asked(reset: Reset, _o: ClusterOrder, here: Here, _n: float, _r: Refused) -> Found:

@@ -218,7 +218,7 @@ def _check_same_disk(database: Path, copy: Path) -> None:
         return
     raise OSError(
         errno.EXDEV,
-        f"{database} is on another disk than {copy.parent}, so a copy could not be put back "
+        f"{database} is not on the same disk as {copy.parent}, so a copy could not be put back "
         "by renaming it",
     )
 

@@ -73,7 +73,7 @@ def fault_of(path: Path) -> str | None:
             found.update(block)
             left -= len(block)
         if found.digest() != file.read():
-            return f"{path} is damaged: it is not what its checksum says"
+            return f"{path} is damaged: it does not match its checksum"
     return None
 
 

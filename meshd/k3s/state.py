@@ -241,7 +241,7 @@ def read_reset(state_dir: Path) -> tuple[Reset | None, str | None]:
         return None, None
     except (OSError, msgspec.DecodeError) as error:
         return None, (
-            f"how far a reset of etcd's membership came cannot be read from {file} "
+            f"the progress of a reset of etcd's membership cannot be read from {file} "
             f"({error}): restore that file from a backup; k3s stays down until then"
         )
 

@@ -142,7 +142,7 @@ def why_stopped(pods: Iterable[Mapping[str, Any]]) -> str | None:
                 return None
             reason = state.get("waiting", {}).get("reason", "")
             if "Image" in reason:
-                why = f"its image {container['image']} cannot be had"
+                why = f"its image {container['image']} cannot be pulled"
             elif "terminated" in state or reason == "CrashLoopBackOff":
                 why = "it ends again and again"
     return why

@@ -55,7 +55,7 @@ class Guardian:
         if self._dead_since is not None:
             self._other_since = None
             dead_s = now - self._dead_since
-            return f"k3s here is silent for {dead_s:.0f} s" if dead_s >= API_DEAD_S else None
+            return f"k3s here has been silent for {dead_s:.0f} s" if dead_s >= API_DEAD_S else None
         if lease is None or lease.holder == self.node_name:
             self._other_since = None
             return None

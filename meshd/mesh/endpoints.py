@@ -42,7 +42,7 @@ class Endpoint:
             BadEndpoint: too few bytes.
         """
         if len(data) < SIZE:
-            raise BadEndpoint(f"{len(data)} bytes are no endpoint")
+            raise BadEndpoint(f"{len(data)} bytes are not an endpoint")
         packed, port = _PACKED.unpack_from(data)
         address = IPv6Address(packed)
         return cls(str(address.ipv4_mapped or address), port)

@@ -117,7 +117,7 @@ class Link:
         self.fell_silent = False
         self.seen: OwnEnd | None = None  # This node's end, once the peer said where it sees it.
         self.finished = trio.Event()  # Whatever is said of its end was said.
-        self.reason = "this node stops"
+        self.reason = "this node is stopping"
         self._slow: tuple[float, float] = (0.0, self.born)
         self._lanes = {channel: LinkStream(channel, stream) for channel, stream in streams.items()}
         self._scope = trio.CancelScope()
@@ -244,13 +244,13 @@ class Link:
     def _take_farewell(self, body: bytes) -> None:
         if body[:1] == bytes([Farewell.LEAVING]):
             self.heard_farewell = Farewell.LEAVING
-            self.end("the peer stops")
+            self.end("the peer is stopping")
         elif body[:1] == bytes([Farewell.REPLACED]):
             self.heard_farewell = Farewell.REPLACED
             self.end("the peer has another connection")
         else:
             self.heard_farewell = Farewell.SURPLUS
-            self.end("the peer needs this link no longer")
+            self.end("the peer no longer needs this link")
 
     def _send_heartbeat(self, now: float) -> None:
         lane = self._lanes[Channel.LEDGER]

@@ -71,11 +71,11 @@ def find_fault(path: tuple[NodeId, ...]) -> str | None:
     """Return what is wrong with a way, from its origin to whom it is for; None if nothing is."""
     relays = len(path) - 2
     if relays < 1:
-        return "there is no machine to pass it on"
+        return "there is no machine to relay it"
     if relays > RELAYS_MAX:
-        return f"{relays} relays, and {RELAYS_MAX} are the most"
+        return f"{relays} relays, but the limit is {RELAYS_MAX}"
     twice = sorted({node for node in path if path.count(node) > 1})
-    return f"{twice[0]} is on the way twice" if twice else None
+    return f"{twice[0]} is on the path twice" if twice else None
 
 
 async def read_request(stream: MemberStream, own: NodeId) -> Request:
@@ -88,7 +88,7 @@ async def read_request(stream: MemberStream, own: NodeId) -> Request:
     with trio.move_on_after(REQUEST_TIMEOUT_S):
         size = int.from_bytes(await read_exactly(stream, 2))
         if size > MESSAGE_SIZE_MAX_BYTES:
-            text = f"a request of {size} bytes, and {MESSAGE_SIZE_MAX_BYTES} are the most"
+            text = f"a request of {size} bytes, but the limit is {MESSAGE_SIZE_MAX_BYTES}"
             raise RelayRefused(Code.BAD_REQUEST, own, text)
         try:
             return msgspec.msgpack.decode(await read_exactly(stream, size), type=Request)
@@ -120,7 +120,7 @@ async def ask(
         answer = msgspec.msgpack.decode(body, type=RelayAnswer)
     except UNREADABLE as error:
         raise RelayRefused(
-            Code.NO_RELAY, neighbour, "it answers what this node does not know"
+            Code.NO_RELAY, neighbour, "this node does not understand its answer"
         ) from error
     if answer.code is not Code.OK:
         raise RelayRefused(answer.code, NodeId(answer.node[:64]), answer.text[:TEXT_SIZE_MAX])

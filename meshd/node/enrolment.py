@@ -134,7 +134,7 @@ def refuse_at_once(followed: Roll | None, written: Roll | None, wall_ms: int) ->
             "MESH-4052",
             f"{newest.by} replaced the token {max(ago_s, 0.0):.0f} s ago; nothing was done",
             fix="`meshd token show` prints the new one; if that is to be replaced, too, "
-            "run this again in some seconds",
+            "run this again in a few seconds",
         )
 
 

@@ -252,7 +252,7 @@ def _no_way_to_a_server(directory: Directory) -> Iterator[Finding]:
         yield Finding(
             code="MESH-3341",
             severity="error" if are_all else "warning",
-            text=f"no way leads to {_listed(lost)}, which {are} part of the control plane: "
+            text=f"there is no path to {_listed(lost)}, which {are} part of the control plane: "
             f"there are more than {RELAYS_MAX} nodes in between, or they do not relay",
         )
 

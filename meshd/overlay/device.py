@@ -157,12 +157,12 @@ def ensure(address: IPv4Interface) -> None:
 def unavailable(error: OSError) -> MeshdError:
     """Return why there is no device, with what would do."""
     if error.errno in (errno.ENOENT, errno.ENODEV, errno.ENXIO):
-        what, fix = f"this machine has no {CLONE}", "load the kernel's module: `modprobe tun`"
+        what, fix = f"this machine has no {CLONE}", "load the kernel module: `modprobe tun`"
     elif error.errno == errno.EBUSY:
         what = f"another program uses the network device {NAME}"
         fix = "stop that program: `ip -d link show meshd0`, `fuser -v /dev/net/tun`"
     elif error.errno in (errno.EPERM, errno.EACCES):
-        what = f"meshd has no right to make the network device {NAME}"
+        what = f"meshd is not permitted to make the network device {NAME}"
         fix = "run meshd as root; in a container, with CAP_NET_ADMIN and /dev/net/tun"
     else:
         what = f"the network device {NAME} cannot be made: {error.strerror or error}"

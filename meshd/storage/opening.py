@@ -112,11 +112,11 @@ def _refuse_foreign(connection: sqlite3.Connection, path: Path, belongs: dict[st
     if found.get("network") != belongs["network"]:
         raise MeshdError(
             "MESH-2014",
-            f"this machine's state is of network {found.get('network', 'unknown')}, but its token "
-            f"is of network {belongs['network']}",
+            f"this machine's state belongs to network {found.get('network', 'unknown')}, but its "
+            f"token is for network {belongs['network']}",
             cause="what it voted and joined in one network means nothing in another",
-            fix="put the first token back: the machine then stays the member that it is. If it is "
-            f"to leave that cluster: {to_join_anew(path.parent)}",
+            fix="put the first token back: the machine then stays the member that it is. To take "
+            f"it out of that cluster: {to_join_anew(path.parent)}",
         )
 
 

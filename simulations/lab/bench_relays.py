@@ -52,7 +52,7 @@ def measure(
 
     Args:
         places: the laboratory's name.
-        checklist: shows how far it is.
+        checklist: shows its progress.
         runs: samples of what varies.
         traffic_s: how long a connection is kept full for each.
         idle_s: how long bytes are counted while nothing happens; 40 s at most.

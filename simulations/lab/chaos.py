@@ -130,7 +130,7 @@ class Cycle:
         limit = time.monotonic() + MOMENT_S
         while self._moment() < MOMENTS.index(fault.after):
             if time.monotonic() > limit:
-                self._say(f"{fault.after} was not seen for {MOMENT_S:.0f} s; going on")
+                self._say(f"{fault.after} was not seen for {MOMENT_S:.0f} s; continuing")
                 break
             self._pass_time()
         self._pass_time(until=time.monotonic() + fault.delay_s)

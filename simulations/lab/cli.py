@@ -39,8 +39,8 @@ def _places(default: str = "demo") -> Places:
     if not re.fullmatch(r"[a-z0-9]{1,16}", lab):
         raise UsageError(
             "MESH-8016",
-            f"MESHD_LAB={lab!r} is no name for a laboratory",
-            fix="1 to 16 small letters and digits",
+            f"MESHD_LAB={lab!r} is not a valid name for a laboratory",
+            fix="1 to 16 lower-case letters and digits",
         )
     return Places(lab)
 
@@ -52,7 +52,7 @@ def demo(context: click.Context, *, limit: float | None, **shape: Unpack[Shape])
     """Try a whole cluster on this machine: real daemons, in network namespaces.
 
     Without a command: the tour. It forms a cluster, kills the server that has its virtual address,
-    shows that the cluster works on and that a worker takes the server's place, and removes
+    shows that the cluster keeps working and that a worker takes the server's place, and removes
     everything.
 
     MESHD_LAB names the laboratory [default: demo].
@@ -224,7 +224,7 @@ def nat(nodes: tuple[str, ...], kind: BoxKind | None, loss: int | None) -> None:
     double           the same twice, as providers do with homes
     firewall         translates nothing: the machine has an address of its own
 
-    None lets in what nobody inside asked for. Connections that exist keep their ports.
+    None of them lets unsolicited traffic in. Connections that exist keep their ports.
     """
     found = Laboratory.load(_places())
     for name in nodes:
@@ -275,7 +275,9 @@ def audit() -> int:
     help="Instead, how long a real k3s takes to form, with meshd and with its own commands. "
     "With --part slow: the k3s that starts there.",
 )
-@click.option("--runs", type=int, default=3, show_default=True, help="With --k3s: of each kind.")
+@click.option(
+    "--runs", type=int, default=3, show_default=True, help="With --k3s: runs of each kind."
+)
 def bench(
     *,
     output: Path,
@@ -285,7 +287,7 @@ def bench(
     k3s: Path | None,
     runs: int,
 ) -> int:
-    """Measure the mesh beside its targets; prints a table, writes JSON."""
+    """Measure the mesh against its targets; prints a table, writes JSON."""
     record.require_root()
     if k3s is not None and parts != ("slow",):
         from simulations.lab import formation
@@ -303,7 +305,7 @@ def bench(
 
 @demo.command(short_help="Form clusters under random faults.")
 @click.option("--cycles", type=click.IntRange(min=1), default=100, show_default=True)
-@click.option("--seed", type=int, default=1, show_default=True, help="Of the first cycle.")
+@click.option("--seed", type=int, default=1, show_default=True, help="Seed of the first cycle.")
 def chaos(*, cycles: int, seed: int) -> int:
     """Form clusters while machines are killed, frozen, cut off and wiped; ends with 1 on a failure.
 

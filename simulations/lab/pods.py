@@ -53,7 +53,7 @@ PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 PLUGIN_FOLDERS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
 _ARCHIVES = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz", ".tar.zst", ".tzst", ".tar.lz4")
 _CAP_SYS_RESOURCE = 24  # linux/capability.h
-_WITHOUT = "or take servers without pods: `meshd demo up --no-agents`"
+_WITHOUT = "or use servers without pods: `meshd demo up --no-agents`"
 
 
 class Runtime(msgspec.Struct, frozen=True, kw_only=True):

@@ -82,7 +82,7 @@ def remove(places: Places) -> None:
             continue
         raise MeshdError(
             "MESH-8015",
-            f"something of the laboratory {places.lab} could not be removed: {'; '.join(left)}",
+            f"part of the laboratory {places.lab} could not be removed: {'; '.join(left)}",
         )
 
 

@@ -37,7 +37,7 @@ def shaped(command: click.Command) -> click.Command:
         ),
         click.Option(
             ["--per-box"], type=int, default=1, show_default=True, metavar="M",
-            help="So many of these share a box and a LAN behind it, as in a home.",
+            help="This many of these share a box and a LAN behind it, as in a home.",
         ),
         click.Option(
             ["--nat-kind"], type=click.Choice(get_args(BoxKind)), default="symmetric",

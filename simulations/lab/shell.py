@@ -18,7 +18,7 @@ def run(argv: Sequence[str], *, stdin: str = "") -> str:
     """Return what a program prints.
 
     Raises:
-        MeshdError: it ended with another code than 0; the cause is its own message.
+        MeshdError: it exited with a code other than 0; the cause is its own message.
     """
     result = subprocess.run(argv, input=stdin, capture_output=True, text=True, check=False)
     if result.returncode != 0:

@@ -66,7 +66,7 @@ def run(
     finally:
         # Also on Ctrl-C and on a bug: nothing is left behind.
         laboratory.down(places)
-    checklist.done("all of it is removed: nothing runs on, and no file is left")
+    checklist.done("all of it is removed: nothing is still running, and no file is left")
     checklist.say(f"next: {typed_meshd()} demo up --wait    # the same again, to look around in")
     return 0
 
@@ -283,7 +283,7 @@ def _lose(built: Laboratory, holder: str, checklist: Checklist) -> None:
         lambda: _write(built, built.node(heir), survivor),
         limit_s=FAILOVER_S,
     )
-    checklist.done(f"it takes changes: {name} was written, and read back")
+    checklist.done(f"it accepts changes: {name} was written, and read back")
     left = {name for name in built.known.names() if name != holder}
     checklist.wait(
         f"the others to notice that {holder} is off",

@@ -18,7 +18,7 @@ class Rack:
     """All machines of one name.
 
     Args:
-        name: small letters and digits; racks with other names know nothing of one another.
+        name: lower-case letters and digits; racks with other names know nothing of one another.
     """
 
     def __init__(self, name: str) -> None:

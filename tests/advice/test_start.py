@@ -94,7 +94,7 @@ def test_a_relay_is_called_as_the_machines_are() -> None:
     directory.is_early = False
     (item,) = relay_health(directory, ["n9"])
     assert item.code == "MESH-3340"
-    assert "`meshd status` has those of all nodes" in remedy(item)
+    assert "`meshd status` lists the names of all nodes" in remedy(item)
     assert not [*relay_health(directory, [directory.name(people.IDS[1])])]
 
 

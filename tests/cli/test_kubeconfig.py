@@ -164,8 +164,8 @@ def test_a_key_that_is_no_admins_is_told_so(
     ("content", "why"),
     [
         (None, "cannot be read: No such file or directory"),
-        (b"", "is no key: it holds no key"),
-        (b"age1qqqq\n", "is no key: line 1 is a public key"),
+        (b"", "is not a key: it holds no key"),
+        (b"age1qqqq\n", "is not a key: line 1 is a public key"),
         (b"\xff\x01", "is not text"),
     ],
 )

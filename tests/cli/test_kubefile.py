@@ -175,7 +175,7 @@ def test_the_name_of_another_cluster_is_not_taken_without_force() -> None:
 
 def test_a_user_or_context_of_that_name_alone_is_not_taken_either() -> None:
     text = f"users:\n- name: {OURS.name}\n  user: {{token: mine}}\n"
-    with pytest.raises(Taken, match="stands among users, without its cluster"):
+    with pytest.raises(Taken, match="is among users, without its cluster"):
         merged(text)
     assert entry(merged(text, force=True), "users")["user"] != {"token": "mine"}
 
@@ -194,15 +194,15 @@ def test_the_same_authority_in_another_writing_is_the_same_cluster() -> None:
     [
         ("clusters: [", "line 1: "),
         ("a: 1\n b: 2\n", "line 2: "),
-        ("- a\n- b\n", "it is no YAML mapping"),
-        ("hello", "it is no YAML mapping"),
+        ("- a\n- b\n", "it is not a YAML mapping"),
+        ("hello", "it is not a YAML mapping"),
         ("kind: Pod\n", "it is of kind 'Pod', not Config"),
-        ("apiVersion: v1\nclusters: {}\n", "line 2: clusters is no list"),
+        ("apiVersion: v1\nclusters: {}\n", "line 2: clusters is not a list"),
         ("users:\n- user: {}\n", "line 2: an entry of users has no name"),
         ("contexts:\n- text\n", "line 2: an entry of contexts has no name"),
         ("a: 1\n---\nb: 2\n", "line 2: "),
         ("a: \x00", "it holds characters that YAML does not allow"),
-        ("a: !!python/object:os.system x\nclusters: 3", "line 2: clusters is no list"),
+        ("a: !!python/object:os.system x\nclusters: 3", "line 2: clusters is not a list"),
     ],
 )
 def test_what_is_no_kubeconfig_is_refused_with_the_place(text: str, why: str) -> None:

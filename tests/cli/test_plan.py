@@ -109,8 +109,8 @@ def test_it_says_what_is_left_to_do_after_a_theft(
     monkeypatch.setitem(ROTATION, "older", ["n1"])
     ran = meshd("node", "remove", "n2", "--stolen")
     assert (ran.code, ran.out) == (0, "")
-    assert "n2 is shut out already" in ran.err
-    assert "Kubernetes has not taken the rest yet" in ran.err
+    assert "n2 was already shut out" in ran.err
+    assert "Kubernetes has not accepted the rest yet" in ran.err
     assert "meshd on n1 is too old to keep it out" in ran.err
     assert "Close the ports 6443, 2379 and 2380" in ran.err
 
@@ -120,7 +120,7 @@ def test_an_operator_says_that_what_a_stolen_server_knew_is_worth_nothing(
 ) -> None:
     ran = meshd("node", "secured", "n2")
     assert (ran.code, ran.err) == (0, "")
-    assert ran.out == "status no longer warns of n2\nit still does of n3\n"
+    assert ran.out == "status no longer warns about n2\nit still warns about n3\n"
     assert meshd("node", "secured", "n9").code == 2
     assert len(daemon.posted) == 1
 

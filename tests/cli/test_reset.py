@@ -138,7 +138,7 @@ def test_a_machine_leaves_and_says_where_its_database_lies(
     assert ran.code == 0, ran.err
     assert systemd.told() == STOPPED
     (aside,) = (tmp_path / "data/set-aside").iterdir()
-    assert f"k3s' data lie in {aside}" in ran.out
+    assert f"k3s' data are in {aside}" in ran.out
     assert (aside / "server/db/etcd/member/wal").is_dir()
     assert "kubectl delete node n1-aaaa1111" in ran.out
 

@@ -207,7 +207,7 @@ PAGE = document({**STORY, "new": "in a later version"}).encode()
 BROKEN = {
     "cut short": PAGE[: len(PAGE) // 2],
     "cut in its story": PAGE[: PAGE.index(b"Everything runs") + 3],
-    "of a newer version": document({**STORY, "api_version": "meshd/v2"}).encode(),
+    "from a newer version": document({**STORY, "api_version": "meshd/v2"}).encode(),
     "something else": b"\xff\xfe\x00",
     "without what is needed": document({**STORY, "past": {"start": None}}).encode(),
     "live": document().encode(),

@@ -38,7 +38,7 @@ def _apply(content: dict, path: Path, fix: str) -> None:
 
     if found := says(r"put its keys below ([\w-]+)"):
         content[found[1]].update(_taken(content, path))
-    elif found := says(r"move it to (?:`[^`]+` \()?([\w.-]+)(, and turn it round)?"):
+    elif found := says(r"move it to (?:`[^`]+` \()?([\w.-]+)(, and invert its value)?"):
         value = _taken(content, path)
         if without := re.search(r", without `(\w+)`", fix):
             value.remove(without[1])

@@ -35,7 +35,7 @@ HEAD = "p2p: {network_token: TOKEN, vpn: {create: false}}\n"
         ("kubevip: {eip: 127.0.0.1}", "3:16", "the machine itself", "such as 10.0.0.50"),
         ("kubevip: {eip: 224.0.0.18}", "3:16", "a group", "such as 10.0.0.50"),
         ("kubevip: {eip: 255.255.255.255}", "3:16", "reserved", "such as 10.0.0.50"),
-        ("kubevip: {eip: 'fe80::5%eth0'}", "3:16", "one cable", "such as 10.0.0.50"),
+        ("kubevip: {eip: 'fe80::5%eth0'}", "3:16", "one link", "such as 10.0.0.50"),
         ("kubevip: {eip: '::ffff:10.0.0.5'}", "3:16", "an IPv4 address", "such as 10.0.0.50"),
     ],
 )

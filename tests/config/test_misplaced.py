@@ -43,9 +43,9 @@ def test_renamed_keys_that_shape_nothing_are_warnings(load: Load) -> None:
     found = load("p2p: {network_token: TOKEN}\nkairos: {hybrid: true, dns: true, skip_auto: false}")
     fixes = {item.fix for item in found.findings if item.code == "MESH-1048"}
     assert fixes == {
-        "move it to `p2p:` (p2p.vpn.create, and turn it round)",
+        "move it to `p2p:` (p2p.vpn.create, and invert its value)",
         "move it to `p2p:` (p2p.dns)",
-        "move it to `p2p:` (p2p.auto.enable, and turn it round)",
+        "move it to `p2p:` (p2p.auto.enable, and invert its value)",
     }
 
 

@@ -83,14 +83,14 @@ def test_an_empty_value_is_an_absent_one(load: Load, below: str) -> None:
     ("below", "place", "words", "runs"),
     [
         ("- sysctl: {a: b}\n      commands: [x]", "5:7", "sysctl in step 1", True),
-        ("- node: n1\n      commands: [x]", "5:7", "whether node fits", False),
+        ("- node: n1\n      commands: [x]", "5:7", "whether node matches", False),
         ("- commands: touch /x", "5:17", "commands must be a list", False),
         ("- commands: ['echo {{ .Values.os.name }}']", "5:18", "templates", False),
-        ("- only_arch: '('\n      commands: [x]", "5:18", "no regular expression", False),
-        ("- files: [{path: x}]", "5:15", "no path from / on", False),
+        ("- only_arch: '('\n      commands: [x]", "5:18", "not a regular expression", False),
+        ("- files: [{path: x}]", "5:15", "no absolute path", False),
         ("- files: [{path: /x, permissions: rw}]", "5:15", "permissions or encoding", False),
         ("- if_files: {some: [/x]}\n      commands: [x]", "5:17", "any, all and none", False),
-        ("- just text", "5:7", "no mapping", False),
+        ("- just text", "5:7", "not a mapping", False),
         ("text", "5:5", "must be a list", False),
     ],
 )
@@ -108,7 +108,7 @@ def test_a_moment_that_does_not_exist_is_named_with_the_one_that_was_meant(load:
     found, (finding,) = told(load, f"  {BEFORE}.workers:\n    - commands: [x]")
     assert found == ()
     assert finding.located.endswith(
-        f"c.yaml:4:3: stages.{BEFORE}.workers is never run: there is no such moment; "
+        f"c.yaml:4:3: stages.{BEFORE}.workers is never run: there is no such stage; "
         f"did you mean '{BEFORE}.worker'?"
     )
 

@@ -78,7 +78,7 @@ def test_a_damaged_program_is_refused(tmp_path: Path) -> None:
 def test_the_program_of_another_processor_is_refused(tmp_path: Path) -> None:
     made = stick(tmp_path, b"\x7fELF".ljust(18, b"\0") + b"\xb7\0")
     assert unpack(made, "arm64", k3s_paths(tmp_path), has_k3s=False)
-    with pytest.raises(MeshdError, match="another kind of processor"):
+    with pytest.raises(MeshdError, match="not for this machine's kind of processor"):
         unpack(made, "amd64", k3s_paths(tmp_path), has_k3s=False)
 
 

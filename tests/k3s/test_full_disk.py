@@ -1,4 +1,4 @@
-"""A machine gives its place as a server up, or takes one, though its disk is full at some step.
+"""A machine gives up its place as a server, or takes one, though its disk is full at some step.
 
 Every change of the disk has its turn: from there on there is no room, and then there is again.
 """

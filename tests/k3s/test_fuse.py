@@ -292,7 +292,7 @@ async def test_a_broken_gate_keeps_only_an_unformed_k3s_down(bench: Bench, *, fo
     if formed:
         await until(lambda: len(bench.started) == 1)
     else:
-        await until(lambda: "cannot be told" in str(host.look().refused))
+        await until(lambda: "cannot tell whether" in str(host.look().refused))
     assert len(bench.started) == formed
 
 

@@ -144,8 +144,8 @@ def new_control_groups(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     ("offered", "words"),
     [
         ("v1.36.0+k3s1", ("v1.36.0+k3s1 is installed", f"{RUNS} runs", "install a v1.35 first")),
-        ("v1.26.3+k3s1", ("newer than it", f"install {RUNS} again")),
-        ("v2.0.0+k3s1", ("leaves out", "v1.35")),
+        ("v1.26.3+k3s1", ("from a newer version", f"install {RUNS} again")),
+        ("v2.0.0+k3s1", ("skips", "v1.35")),
     ],
 )
 @pytest.mark.parametrize("kept", [True, False])

@@ -45,12 +45,12 @@ def test_what_is_told_of_each_step() -> None:
     assert told(Swap(version="1", charter=failed)) == (
         name,
         "NoServerAnyMore",
-        "gives its place as a server up: it did not become a voter in etcd",
+        "gives up its place as a server: it did not become a voter in etcd",
     )
-    assert told(Restart("its certificates end", Instant(0.0))) == (
+    assert told(Restart("its certificates expire", Instant(0.0))) == (
         SEATS[0].node_name,
         "K3sRestart",
-        "k3s is restarted: its certificates end",
+        "k3s is restarted: its certificates expire",
     )
     assert told(Swap(version="1", charter=Charter(target=3))) is None
     assert told(HandOver()) is None
@@ -66,7 +66,7 @@ def test_the_log_says_each_step_in_words() -> None:
             Swap(version="1", charter=Charter(target=3, work=work)),
             Remove(member),
             Unlabel("n4"),
-            Restart("its certificates end"),
+            Restart("its certificates expire"),
             HandOver(),
         )
     ] == [
@@ -74,7 +74,7 @@ def test_the_log_says_each_step_in_words() -> None:
         f"{SEATS[2].node_name} becomes a server: a seat was empty",
         "take 10.0.0.7 out of etcd",
         "take the labels of a server from n4",
-        "restart k3s on this machine: its certificates end",
+        "restart k3s on this machine: its certificates expire",
         "let another server look after the servers",
     ]
 

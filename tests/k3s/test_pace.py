@@ -65,7 +65,7 @@ def test_only_where_all_has_been_well_for_long_a_glance_will_do() -> None:
         {"waiting_for": "its settings are refused"},
         {"vip_answers": False},
         {"vip_trouble": "silent"},
-        {"restart": "its certificates end"},
+        {"restart": "its certificates expire"},
         {"resetting": 1},
     ):
         assert not is_calm(order, structs.replace(well, **change), None, CALM_S, fast), change

@@ -135,4 +135,4 @@ echo $beside $alone
         check=True,
     )
     assert done.stdout == "4 0\n", done.stderr
-    assert "another k3s runs on this machine already" in done.stderr
+    assert "another k3s is already running on this machine" in done.stderr

@@ -60,9 +60,9 @@ def test_secrets_that_the_plan_does_not_name_begin_nothing(tmp_path: Path) -> No
     tokens = work.tokens(initialiser())
     assert isinstance(tokens, K3sTokens)
     held[0] = replace(SECRETS, server_token="0e" * 32)  # Renewed meanwhile.
-    expect_obstacle(lay_with(work, N1), "failed", "other secrets")
+    expect_obstacle(lay_with(work, N1), "failed", "secrets that this node does not have")
     step = Configure(initialiser(), ADDRESSES[N1], None, has_database=False)
-    with pytest.raises(OSError, match="other secrets"):
+    with pytest.raises(OSError, match="secrets that this node does not have"):
         work.configure(step, tokens, surroundings(N1))
     assert tree(tmp_path) == {}
     held[0] = SECRETS

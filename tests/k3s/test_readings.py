@@ -207,7 +207,7 @@ async def test_another_clusters_server_on_the_port_is_named(
         async with reader(paths, api) as server:
             reading = await server.read(thorough=True)
     assert reading.obstacle is not None
-    assert reading.obstacle.startswith("another program than this k3s answers")
+    assert reading.obstacle.startswith("a program other than this k3s answers")
     assert reading.voters is None
 
 

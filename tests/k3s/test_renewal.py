@@ -127,7 +127,7 @@ def test_certificates_that_k3s_did_not_renew_end_it_only_once(machine: Machine) 
     write(machine.paths.tls / "client-admin.crt", days=120)
     assert machine.why() == ""
     write(machine.paths.tls / "client-admin.crt", days=30)
-    assert machine.why() == "its certificates end on 2026-12-31"
+    assert machine.why() == "its certificates expire on 2026-12-31"
     assert machine.renewal.begin(0.0)
     machine.held = replace(machine.held, pid=8)
     assert machine.why() == "", "it did not help"
@@ -137,7 +137,7 @@ def test_a_renewal_to_which_it_did_not_come_is_due_still(machine: Machine) -> No
     write(machine.paths.tls / "client-admin.crt", days=13)
     machine.why()
     assert machine.renewal.begin(0.0)
-    assert machine.why() == "its certificates end on 2026-12-14", "it is ending"
+    assert machine.why() == "its certificates expire on 2026-12-14", "it is ending"
     assert machine.renewal.urgent
     assert not machine.renewal.begin(1.0)
     assert machine.ends(TURN_S) is None
@@ -150,7 +150,7 @@ def test_certificates_that_are_about_to_end_wait_for_nobody(
 ) -> None:
     write(machine.paths.tls / "client-admin.crt", days=days)
     machine.settings = "b"
-    assert machine.why().startswith("its certificates end")
+    assert machine.why().startswith("its certificates expire")
     assert machine.renewal.urgent == is_urgent
 
 
@@ -167,7 +167,7 @@ def test_k3s_that_stopped_with_its_certificates_starts_anew_without_a_turn_and_o
         why = machine.renewal.look(machine.held, None, machine.programs, machine.order, wall_ms)
         assert machine.renewal.is_over == is_over, "one that started later has made new ones"
         assert machine.renewal.urgent == is_over, "nothing new is tried out in that restart"
-        assert why == ("its certificates have ended" if is_over else "")
+        assert why == ("its certificates have expired" if is_over else "")
         assert machine.renewal.begin(0.0) == is_over
     machine.why()
     assert not machine.renewal.is_over, "it works still: others are asked before"

@@ -1,4 +1,4 @@
-"""A reset that must not go on: somebody goes before it, or a server that was to be dead is back."""
+"""A reset that must not go on: somebody goes before it, or a server that was named dead is back."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ async def test_a_reset_gives_way_to_a_server_that_was_to_be_dead_and_is_back(
     assert await life(disk, daemon, replace(BEFORE, heard=(N3,))) == []
     assert (disk.launches, disk.database.read_bytes(), daemon.outcome()) == ([], OLD, "gave way")
     assert daemon.last is not None
-    assert "n3-cccccccc, which was to be dead, is heard again" in daemon.last.why
+    assert "n3-cccccccc, which was named dead, is heard again" in daemon.last.why
 
 
 async def test_after_a_restart_it_listens_for_a_while_before_it_touches_anything(
@@ -184,7 +184,7 @@ async def test_a_database_on_a_disk_of_its_own_is_not_begun_with(
     assert await life(disk, daemon) == []
     assert (disk.launches, disk.database.read_bytes(), daemon.outcome()) == ([], OLD, "failed")
     assert daemon.last is not None
-    assert "is on another disk" in daemon.last.why
+    assert "is not on the same disk" in daemon.last.why
 
 
 async def test_a_server_that_is_back_while_the_database_is_copied_is_heard_first(

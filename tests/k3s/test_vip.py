@@ -62,7 +62,7 @@ def test_the_address_goes_when_k3s_here_is_silent() -> None:
     assert guard.verdict(lease=None, api_answers=False, now=13) is None
     assert guard.verdict(lease=None, api_answers=False, now=13 + API_DEAD_S - 0.1) is None
     why = guard.verdict(lease=None, api_answers=False, now=13 + API_DEAD_S)
-    assert why == "k3s here is silent for 5 s"
+    assert why == "k3s here has been silent for 5 s"
 
 
 def test_an_address_is_here_if_a_program_could_serve_it() -> None:
@@ -219,8 +219,11 @@ def pod(state: dict[str, object], name: str = "kube-vip") -> dict[str, object]:
         ([], "it has no pod there"),
         ([pod({"running": {}}, "coredns")], "it has no pod there"),
         ([pod({"running": {}})], None),
-        ([pod({"waiting": {"reason": "ErrImagePull"}})], "its image kube-vip:1 cannot be had"),
-        ([pod({"waiting": {"reason": "ImagePullBackOff"}})], "its image kube-vip:1 cannot be had"),
+        ([pod({"waiting": {"reason": "ErrImagePull"}})], "its image kube-vip:1 cannot be pulled"),
+        (
+            [pod({"waiting": {"reason": "ImagePullBackOff"}})],
+            "its image kube-vip:1 cannot be pulled",
+        ),
         ([pod({"waiting": {"reason": "CrashLoopBackOff"}})], "it ends again and again"),
         ([pod({"terminated": {"exitCode": 1}})], "it ends again and again"),
         ([pod({"waiting": {"reason": "ContainerCreating"}})], "its pod is not started"),

@@ -105,7 +105,7 @@ def check_that_another_token_is_refused(bench: Bench, built: Laboratory) -> None
     node.cloud_config.write_text(ours.replace(token, other))
     end_daemon(built, "n1")
     bench.wait_until("n1 to refuse it", lambda: "error[MESH-2014]" in log_of(node))
-    assert "this machine's state is of network" in log_of(node)
+    assert "this machine's state belongs to network" in log_of(node)
     node.cloud_config.write_text(ours)
     bench.wait_until("n1 to go on", lambda: k3s_of(built, "n1") == "ready")
     assert k3s_process(built, "n1") == before

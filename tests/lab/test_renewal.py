@@ -171,7 +171,7 @@ def test_certificates_settings_and_versions_are_taken_up_in_turn(
             age_certificates(server)
         old = max(last_ends())
         until("new certificates", lambda: min(last_ends()) > old)
-        check_turns(bench, built, "its certificates end", 3)
+        check_turns(bench, built, "its certificates expire", 3)
 
         before = {one.name: settings_of(one) for one in servers}
 

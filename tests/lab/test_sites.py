@@ -71,7 +71,7 @@ def test_a_worker_is_reached_over_three_relays_and_not_over_four(
     bench.wait_until(
         "the way", lambda: (node_at(built, "n1", "n5") or {"relay": ""})["relay"] == far
     )
-    said = "no way leads to n1, which is part of the control plane"
+    said = "there is no path to n1, which is part of the control plane"
     status = ("exec", "n6", "--", "meshd", "status")
     bench.wait_until("the reason", lambda: said in bench.demo(*status).out)
     bench.wait_until("k3s on no more than these", lambda: ready(built, "n1") == near)

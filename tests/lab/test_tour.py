@@ -30,10 +30,10 @@ def test_the_tour_forms_loses_a_server_replaces_it_and_leaves_nothing(bench: Ben
         "the cluster answers at 10.0.0.50, which n",
         "has lost its power",
         "10.0.0.50 answers again: n",
-        "it takes changes",
+        "it accepts changes",
         "has taken the place of n",
         "3 servers run again",
-        "nothing runs on, and no file is left",
+        "nothing is still running, and no file is left",
     ):
         assert claim in run.err
     assert "control plane 3/3 ready" in run.out  # Of `meshd status`.

@@ -73,7 +73,7 @@ async def test_a_spare_link_ends_at_the_end_that_dialled_it_once_it_carries_no_v
     assert not any(isinstance(event, Disconnected) for event in ear.drain())
     dialler.prune(set())
     ended = {(await ear.until(Disconnected)).reason for _ in range(2)}
-    assert ended == {"there are enough others", "the peer needs this link no longer"}
+    assert ended == {"there are enough others", "the peer no longer needs this link"}
     assert not dialler.lost
     assert not listener.lost
 
@@ -104,7 +104,7 @@ async def test_a_relayed_link_ends_once_nobody_needed_it_for_a_minute(
     assert far in dialler
     dialler.prune({NodeId("missing")})
     ended = {(await ear.until(Disconnected)).reason for _ in range(2)}
-    assert ended == {"no machine needed it", "the peer needs this link no longer"}
+    assert ended == {"no machine needed it", "the peer no longer needs this link"}
 
 
 @pytest.mark.parametrize("comes", ["before", "after", "never"])

@@ -65,7 +65,7 @@ async def test_a_link_over_relays_is_a_link_like_any_other(real: RealWorld, rela
 async def test_four_relays_are_refused(real: RealWorld) -> None:
     near, *between, far = await start_line(real, "near", "1", "2", "3", "4", "far")
     way = tuple(station.node_id for station in (*between, far))
-    with pytest.raises(RelayRefused, match="4 relays, and 3 are the most") as caught:
+    with pytest.raises(RelayRefused, match="4 relays, but the limit is 3") as caught:
         await open_way(mesh_of(near)._links, near.node_id, way=way)
     assert caught.value.code is Code.BAD_REQUEST
     tell_ways(near, far, between)
@@ -203,9 +203,9 @@ async def test_bad_requests_get_an_answer_and_the_connection_stays_until_they_go
     for request, code, reason in (
         (b"\xff\xff", Code.BAD_REQUEST, "a request of 65535 bytes"),
         (b"\0\x03abc", Code.BAD_REQUEST, "no request"),
-        (framed([[], [names[1], names[2]]]), Code.BAD_REQUEST, "is on the way twice"),
-        (framed([[], [names[0]]]), Code.BAD_REQUEST, "is on the way twice"),
-        (framed([[], []]), Code.BAD_REQUEST, "no machine to pass it on"),
+        (framed([[], [names[1], names[2]]]), Code.BAD_REQUEST, "is on the path twice"),
+        (framed([[], [names[0]]]), Code.BAD_REQUEST, "is on the path twice"),
+        (framed([[], []]), Code.BAD_REQUEST, "no machine to relay it"),
         (b"", Code.BAD_REQUEST, "no request within 4 s"),
         (framed([[], ["stranger"]]), Code.NOT_LINKED, "no direct link to stranger"),
     ):
@@ -285,7 +285,7 @@ async def test_a_relay_with_little_memory_left_refuses_and_tells(
                 await open_way(mesh_of(near)._links, near.node_id, way=way)
             assert caught.value.code is Code.FULL
         nursery.cancel_scope.cancel()
-    text = "this machine did not pass a connection on: it has only 99 MiB of memory left"
+    text = "this machine did not relay a connection: it has only 99 MiB of memory left"
     assert told == [("relay_full", text)]
 
 

@@ -181,9 +181,9 @@ def test_a_virtual_address_goes_only_when_everybody_can_read_that() -> None:
 def test_a_server_restarts_its_own_k3s_and_hands_the_lease_to_others_that_are_due() -> None:
     server = Server()
     for known in server.view.directory:
-        known.k3s = replace(people.record(), restart="its certificates end")
+        known.k3s = replace(people.record(), restart="its certificates expire")
     server.look(Charter(target=3), 300.0)
-    assert server.steps == [Restart("its certificates end", Instant(300.0))]
+    assert server.steps == [Restart("its certificates expire", Instant(300.0))]
     mine = server.view.directory[people.IDS[0]]
     mine.k3s = people.record()
     server.look(Charter(target=3), 305.0)
@@ -193,12 +193,12 @@ def test_a_server_restarts_its_own_k3s_and_hands_the_lease_to_others_that_are_du
 def test_certificates_that_are_about_to_end_wait_for_nothing_else() -> None:
     server = Server()
     for known in server.view.directory:
-        known.k3s = replace(people.record(), restart="its certificates end", urgent=True)
+        known.k3s = replace(people.record(), restart="its certificates expire", urgent=True)
     parted = Standing(
         plan=PLAN, started=True, formed=True, succession=Succession(revision=1, last=b"x")
     )
     server.look(Charter(target=3, revision=1, last="of another"), 300.0, parted)
-    assert server.steps == [Restart("its certificates end", Instant(300.0))]
+    assert server.steps == [Restart("its certificates expire", Instant(300.0))]
 
 
 def taken(outlook: Outlook) -> Outlook:

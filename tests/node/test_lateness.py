@@ -20,7 +20,7 @@ FULL = Finding(code="MESH-3350", severity="error", text="the disk is full")
 
 SOUNDS_SILENT = re.compile(
     r"not heard|neither heard|was heard|does not answer|none answers|answers on no"
-    r"|nothing answers|no way leads"
+    r"|nothing answers|there is no path"
     r"|cannot be reached|not reached|do not reach|are lost|are closed|closed from|cannot be heard"
     r"|cannot be found|on no card|no server takes",
     re.IGNORECASE,

@@ -70,7 +70,7 @@ def test_who_is_behind_relays_is_lost_once_nobody_hears_it() -> None:
 def test_who_said_that_it_leaves_has_left_also_behind_a_relay() -> None:
     seen = view()
     seen.link_changed(Connected(FAR, "relay", (HUB,)))
-    seen.link_changed(Disconnected(FAR, "the peer stops"))
+    seen.link_changed(Disconnected(FAR, "the peer is stopping"))
     seen.link_changed(LinkObserved(FAR, "left", None))
     assert seen.directory[FAR].link == "left"
 

@@ -53,7 +53,7 @@ def test_a_server_to_which_no_way_leads_is_an_error_if_there_is_no_other() -> No
     directory[FAR].k3s = people.record()
     (item,) = relay_health(directory, ())
     assert (item.code, item.severity) == ("MESH-3341", "error")
-    assert "no way leads to n3, which is part of the control plane" in item.text
+    assert "there is no path to n3, which is part of the control plane" in item.text
     directory[HUB].k3s = people.record()
     (item,) = relay_health(directory, ())
     assert item.severity == "warning"

@@ -57,7 +57,7 @@ def test_a_worker_that_does_not_start_again_keeps_the_others_from_trying() -> No
 
 
 def test_a_worker_whose_certificates_are_about_to_end_waits_for_no_server() -> None:
-    found = network(3, n3="its certificates end", n4="its certificates end")
+    found = network(3, n3="its certificates expire", n4="its certificates expire")
     found[people.IDS[0]].link = "failed"
     found[people.IDS[0]].k3s = people.record("starting")
     assert not may_restart(found)
@@ -71,7 +71,7 @@ def test_a_worker_whose_certificates_are_about_to_end_waits_for_no_server() -> N
 
 
 def test_a_worker_that_has_just_got_a_seat_is_not_restarted_as_one() -> None:
-    found = network(1, n1="its certificates end")
+    found = network(1, n1="its certificates expire")
     mine = found[people.IDS[1]]
     assert mine.k3s is not None
     mine.k3s = replace(mine.k3s, seat="worker", urgent=True)
@@ -109,9 +109,9 @@ def test_settings_with_which_k3s_did_not_work_on_one_server_count_on_none() -> N
 
 
 def test_each_restart_is_noted_once_and_no_hiccup_is_taken_for_one() -> None:
-    due = K3sObserved(state="ready", restart="its certificates end")
-    again = replace(due, renewed=(1, "its certificates end"))
-    starting = K3sObserved(state="starting", renewed=(1, "its certificates end"))
+    due = K3sObserved(state="ready", restart="its certificates expire")
+    again = replace(due, renewed=(1, "its certificates expire"))
+    starting = K3sObserved(state="starting", renewed=(1, "its certificates expire"))
     assert [one.kind for one in k3s_notes(due, K3sObserved(state="starting"))] == ["k3s_starting"]
     assert [one.kind for one in k3s_notes(due, again)] == ["k3s_restarted"]
     assert [one.kind for one in k3s_notes(due, starting)] == ["k3s_restarted"]

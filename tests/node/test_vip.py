@@ -83,10 +83,10 @@ def test_a_dead_machine_never_holds_it() -> None:
     ("scene", "trouble", "code", "words"),
     [
         (
-            Scene(kube_vip=dict.fromkeys(range(3), "its image x cannot be had")),
+            Scene(kube_vip=dict.fromkeys(range(3), "its image x cannot be pulled")),
             "silent",
             "MESH-6030",
-            "kube-vip runs on no server (n0: its image x cannot be had; n1:",
+            "kube-vip runs on no server (n0: its image x cannot be pulled; n1:",
         ),
         (
             Scene(lease=N1),

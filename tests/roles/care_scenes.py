@@ -17,7 +17,7 @@ def every_server_is_restarted_one_after_the_other() -> None:
 
 def one_server_alone_is_restarted() -> None:
     world = calm(size=1, servers=1, target=1)
-    world.machines[0].restart = "its certificates end"
+    world.machines[0].restart = "its certificates expire"
     world.run(100.0)
     assert world.done == ["restarted n0"]
 
@@ -45,7 +45,7 @@ def the_virtual_address_changes_once_no_server_has_to_be_restarted() -> None:
 def no_server_is_restarted_while_another_is_away() -> None:
     world = calm(size=3)
     world.switch(world.machines[0], on=False)
-    world.machines[1].restart = "its certificates end"
+    world.machines[1].restart = "its certificates expire"
     world.run(1000.0)
     assert world.done == []
     world.switch(world.machines[0], on=True)
@@ -94,7 +94,7 @@ def certificates_that_are_about_to_end_wait_for_no_dead_server() -> None:
     world = calm(size=3)
     world.switch(world.machines[0], on=False)
     for machine in world.machines[1:]:
-        machine.restart, machine.urgent = "its certificates end", True
+        machine.restart, machine.urgent = "its certificates expire", True
     world.run(repair.LATE_S - 100.0)
     assert world.done == [], "it may come back"
     world.run(3 * repair.LATE_S)
@@ -106,7 +106,7 @@ def after_one_that_does_not_work_again_no_certificate_is_renewed() -> None:
     for fault in ("never_starts", "never_ready"):  # Then its API answers, and no pod runs there.
         world = calm(size=3)
         for machine in world.machines:
-            machine.restart, machine.urgent = "its certificates end", True
+            machine.restart, machine.urgent = "its certificates expire", True
             setattr(machine, fault, True)
         world.run(3 * repair.LATE_S)
         assert len(world.done) == 1, fault

@@ -100,7 +100,7 @@ async def test_a_card_that_comes_late_is_tried_before_anything_is_settled(site: 
     await site.address.look({N2: [site.place], N3: [site.place]}, joins=False)
     assert site.address.settled() == LAN.ip
     site.cards = (STORAGE, NOWHERE, LAN)
-    assert "is trying which one" in str(site.address.doubt())
+    assert "is finding out which one" in str(site.address.doubt())
 
 
 async def test_what_a_plan_names_stays_while_the_machine_has_it(site: Site) -> None:

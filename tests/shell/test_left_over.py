@@ -77,7 +77,7 @@ async def test_what_may_be_the_machines_own_is_named_and_never_taken_off(
     assert left.found is not None
     assert left.found.clause == f"it has the virtual address {VIP} on {interface.name}"
     assert str(left.found.item().fix).startswith(
-        "if this machine is reached at it, set kubevip.eip"
+        "if this machine is reached at that address, set kubevip.eip"
     )
 
 

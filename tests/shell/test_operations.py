@@ -105,6 +105,6 @@ async def test_nobody_is_told_that_it_was_done_while_the_disk_is_full(
         with trio.move_on_after(60):
             await trio.sleep_forever()
         bench.store.full = True
-        with pytest.raises(MeshdError, match="has not taken it"):
+        with pytest.raises(MeshdError, match="did not store it"):
             await operations_of(bench).exclude(ExcludeWanted(nodes=("ghost",)))
         nursery.cancel_scope.cancel()

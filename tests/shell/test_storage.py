@@ -265,7 +265,9 @@ def test_the_database_of_another_node_is_refused(tmp_path: Path, reopened: Open)
 
 def test_the_state_of_another_network_is_refused(tmp_path: Path, reopened: Open) -> None:
     reopened(tmp_path / "meshd.db").close()
-    with pytest.raises(MeshdError, match="is of network oak-00000001, but its token") as caught:
+    with pytest.raises(
+        MeshdError, match="belongs to network oak-00000001, but its token"
+    ) as caught:
         SqliteStore.open(tmp_path / "meshd.db", owner=ME, network="elm-00000002")
     assert caught.value.code == "MESH-2014"
 

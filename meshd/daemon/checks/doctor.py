@@ -214,7 +214,7 @@ def _hear(status: Mapping[str, Any], notes: Notes) -> None:
         more = "`meshd explain join` shows how far this machine is"
         notes.say("API" if formed else "other machines", "WARN", node["waiting_for"], more)
     notes.say("port 7946", "OK", "meshd listens on it")
-    notes.say("meshd", "OK", f"it runs for {span(node['uptime_s'])}")
+    notes.say("meshd", "OK", f"it has been running for {span(node['uptime_s'])}")
     others = [one for one in status["nodes"] if one["path"] != "self" and one["state"] == "alive"]
     notes.say("other machines", "OK", f"{len(others)} answer" if others else "there are none")
     notes.say("ports of k3s", "OK", "no other program has them")

@@ -57,8 +57,8 @@ class Carried:
         elif self.is_guest:
             fix = f"{command}; and if it comes back, remove it from this machine's network settings"
         else:
-            fix = "if this machine is reached at it, set kubevip.eip to a free address on all "
-            fix += "machines; else remove it from this machine's network settings"
+            fix = "if this machine is reached at that address, set kubevip.eip to a free "
+            fix += "address on all machines; else remove it from this machine's network settings"
             fix += " and restart it" if self.takes_others else f", and take it off with {command}"
         return Finding(
             code="MESH-6026",

@@ -263,8 +263,9 @@ def moved_item(planned: str, held: Collection[str]) -> Iterator[Finding]:
             code="MESH-3112",
             text=f"the cluster knows this machine at {planned}, but it {now}",
             fix=f"give it {planned} back (a fixed address, or a reservation in DHCP): etcd and the "
-            "other nodes keep to it, and k3s then continues by itself. If the servers' addresses "
-            "are gone for good: `meshd bootstrap reset --readdress`, docs/reference/reset.md",
+            "other nodes keep using it, and k3s then continues by itself. If the servers' "
+            "addresses are gone for good: `meshd bootstrap reset --readdress`, "
+            "docs/reference/reset.md",
         )
 
 

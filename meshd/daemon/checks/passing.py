@@ -107,7 +107,7 @@ def held_back_item(firewall: str, pods: str, services: str) -> Finding:
     return Finding(
         code="MESH-3327",
         severity="warning",
-        text=f"the firewall of this machine ({name}) does not pass on what pods here and on "
+        text=f"the firewall of this machine ({name}) does not forward what pods here and on "
         "other machines send to each other: names of Services may not be found",
         fix=f"run this here{to_keep(firewall)}, and do the same on the other machines if they are "
         f"set up alike: {command}",

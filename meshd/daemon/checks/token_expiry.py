@@ -23,7 +23,7 @@ def refuse_expired_token(network: Network, *, wall_ms: int) -> None:
     raise ConfigError(
         "MESH-1070",
         f"the token of network {network.network_id} expired on {network.expires}: this machine, "
-        "which has not joined it before, does not start to",
+        "which has not joined it before, will not join it",
         cause=f"this machine's clock says {day_of(wall_ms)}",
     )
 
@@ -34,6 +34,6 @@ def unjudged_token(network: Network, *, wall_ms: int) -> Iterator[Finding]:
         yield Finding(
             code="MESH-1071",
             severity="warning",
-            text=f"this machine joined with a token that is for use until {network.expires}, "
-            f"and cannot tell whether that day is over: its clock says {day_of(wall_ms)}",
+            text=f"this machine joined with a token that is valid until {network.expires}, "
+            f"and cannot tell whether that day has passed: its clock says {day_of(wall_ms)}",
         )

@@ -118,12 +118,12 @@ class CarriedConnection(HeldConnection):
         """Return when all of `data` is on its way.
 
         Raises:
-            ConnectionClosedError: the stream ended, or the relay takes nothing.
+            ConnectionClosedError: the stream ended, or the relay accepts no data.
         """
         try:
             await self._stream.write(data)
         except (EOFError, trio.TooSlowError) as error:
-            raise ConnectionClosedError("the relay takes nothing", transport="relay") from error
+            raise ConnectionClosedError("the relay accepts no data", transport="relay") from error
 
     async def close(self) -> None:
         """End it at once; what was written before still goes out."""

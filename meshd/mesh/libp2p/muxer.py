@@ -106,7 +106,7 @@ class QuietYamux(Yamux):
     def _answer(self, kind: int, flags: int, number: int, value: int) -> None:
         self._answers += _HEADER.pack(0, kind, flags, number, value)
         if len(self._answers) > ANSWERS_MAX_BYTES:
-            raise BrokenRule("it asks, and takes no answers")
+            raise BrokenRule("it sends requests, but reads no answers")
         self._asked.set()
 
     async def _write_frame(self, data: bytes) -> None:
@@ -140,7 +140,7 @@ class QuietYamux(Yamux):
                 if not self.is_proven:
                     self._came_bytes += len(data)
                     if self._came_bytes > STRANGERS_MAX_BYTES:
-                        raise BrokenRule("it sends much, and has not proved the token")
+                        raise BrokenRule("it sends a lot, and has not proved the token")
                 held = await self._take_frames(held + data if held else data)
         except Exception as error:  # noqa: BLE001
             # libp2p's, noise's and cryptography's own classes; all mean that it is over.
@@ -166,7 +166,7 @@ class QuietYamux(Yamux):
                 break
             at = end
             if kind == _GO_AWAY:
-                raise BrokenRule("it goes away")
+                raise BrokenRule("it is closing the connection")
             if kind == _PING:
                 if flags & _SYN:
                     self._answer(_PING, _ACK, 0, length)

@@ -85,7 +85,7 @@ def check_release(found: str | None = None, relied_on: Mapping[str, str] = RELIE
     raise MeshdError(
         "MESH-3004",
         f"the installed py-libp2p is not the one that meshd works with: {what}",
-        cause=f"meshd replaces private code of libp2p {RELEASE}, which other code may not stand",
+        cause=f"meshd replaces private code of libp2p {RELEASE}; other releases may break",
         fix=f"install libp2p=={RELEASE}, for example with `make setup` or from requirements.lock",
     )
 
