@@ -19,7 +19,15 @@ from pathlib import Path
 from typing import Literal, get_args
 
 from meshd.errors import MeshdError
-from simulations.lab import bench_relays, bench_slow, bench_vote, glance, kernel, network
+from simulations.lab import (
+    bench_relays,
+    bench_slow,
+    bench_theft,
+    bench_vote,
+    glance,
+    kernel,
+    network,
+)
 from simulations.lab.bench_machines import LIMIT_S, POLL_S, machines, status_of, until
 from simulations.lab.figures import Figure, as_json, joined, table
 from simulations.lab.gauges import (
@@ -50,13 +58,13 @@ WAVE = 5
 """Of more machines the rest is switched on in waves. Daemons that get a fiftieth of a core each
 miss one another's heartbeats, which says nothing about machines with processors of their own."""
 
-Part = Literal["start", "vote", "cold", "idle", "writes", "newcomers", "relays", "slow"]
+Part = Literal["start", "vote", "cold", "idle", "writes", "newcomers", "relays", "slow", "theft"]
 PARTS: tuple[Part, ...] = get_args(Part)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Effort:
-    """What is measured and how much of it; `k3s` is a real one for the slow machine."""
+    """What is measured and how much of it; `k3s` is a real one for slow machine and theft."""
 
     sizes: tuple[int, ...] = (3, 10, 30)
     parts: tuple[Part, ...] = PARTS
@@ -72,7 +80,7 @@ class Effort:
 
 QUICK = Effort(
     sizes=(3,),
-    parts=tuple(part for part in PARTS if part not in ("relays", "slow")),  # A minute each.
+    parts=tuple(part for part in PARTS if part not in ("relays", "slow", "theft")),  # Minutes.
     starts=1,
     newcomers=2,
     writes=5,
@@ -110,7 +118,10 @@ def measure(places: Places, effort: Effort, checklist: Checklist) -> tuple[Figur
     if "slow" in effort.parts:
         figures += bench_slow.measure(places, effort.k3s, runs=effort.starts, idle_s=effort.idle_s)
         checklist.done(f"{effort.starts} starts of k3s on a slow machine")
-    of_many = set(effort.parts) - {"start", "vote", "relays", "slow"}
+    for nodes in effort.sizes if "theft" in effort.parts else ():
+        figures += bench_theft.measure(places, nodes, effort.k3s, checklist, thefts=effort.starts)
+        checklist.done(f"{nodes} nodes: stolen machines shut out")
+    of_many = set(effort.parts) - {"start", "vote", "relays", "slow", "theft"}
     for nodes in effort.sizes if of_many else ():
         starts = effort.starts if "cold" in effort.parts and nodes <= TOGETHER_MAX else 1
         for _ in range(starts - 1):

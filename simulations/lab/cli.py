@@ -273,7 +273,7 @@ def audit() -> int:
     type=click.Path(path_type=Path),
     metavar="PATH",
     help="Instead, how long a real k3s takes to form, with meshd and with its own commands. "
-    "With --part slow: the k3s that starts there.",
+    "With --part slow or theft: the k3s that starts there.",
 )
 @click.option(
     "--runs", type=int, default=3, show_default=True, help="With --k3s: runs of each kind."
@@ -289,7 +289,7 @@ def bench(
 ) -> int:
     """Measure the mesh against its targets; prints a table, writes JSON."""
     record.require_root()
-    if k3s is not None and parts != ("slow",):
+    if k3s is not None and parts not in (("slow",), ("theft",)):
         from simulations.lab import formation
 
         images = os.environ.get("MESHD_K3S_IMAGES")

@@ -35,11 +35,19 @@ class Server:
         namespace: the network namespace to ask from.
         address: whom to ask.
         data: k3s' data folder whose credentials are used; its authority must be the server's.
+        certificate: in place of the administrator's; its key lies beside it.
     """
 
     def __init__(
-        self, namespace: Path, address: str, data: Path, *, connects_within_s: float = TIMEOUT_S
+        self,
+        namespace: Path,
+        address: str,
+        data: Path,
+        *,
+        connects_within_s: float = TIMEOUT_S,
+        certificate: Path | None = None,
     ) -> None:
+        self._certificate = certificate or data / "server" / "tls" / "client-admin.crt"
         self._namespace = namespace
         self._address = address
         self._data = data
@@ -111,7 +119,7 @@ class Server:
         try:
             context.load_verify_locations(tls / "server-ca.crt")
             if as_admin:
-                context.load_cert_chain(tls / "client-admin.crt", tls / "client-admin.key")
+                context.load_cert_chain(self._certificate, self._certificate.with_suffix(".key"))
         except OSError as error:  # Of which SSLError is a kind: a file is being written.
             raise Unanswered(f"no credentials in {tls}: {error}") from None
         return _FromNamespace(self._namespace, self._address, context, self._connects_within_s)
