@@ -49,6 +49,7 @@ NOT_TYPED = {
     "down": "needs systemd: tests/services types it",
     "reset": "needs systemd: tests/services types it",
     "kubeconfig --key": "needs the key in every machine's file: tests/lab/test_verbs.py types it",
+    "node remove n4 --stolen": "must be typed on a server: tests/lab/test_stolen.py does it",
     "node remove": "must be typed on a server: tests/lab/test_repair.py does it",
     "roles set": "must be typed on a server: tests/lab/test_repair.py does it",
     "bootstrap reset": "is refused while the cluster works: tests/lab/test_reset.py types it",

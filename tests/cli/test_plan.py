@@ -99,6 +99,16 @@ def test_a_stolen_machine_is_shut_out_and_the_new_token_alone_is_on_stdout(
     assert [one["dry_run"] for one in daemon.posted] == [True, False]
 
 
+@pytest.mark.parametrize("name", ["n9", "n"], ids=["unknown", "fits several"])
+def test_nobody_is_shut_out_by_a_name_that_is_not_of_one_machine(
+    meshd: Meshd, daemon: FakeDaemon, name: str
+) -> None:
+    ran = meshd("node", "remove", name, "--stolen", "--yes")
+    assert (ran.code, ran.out, daemon.posted) == (2, "", [])
+    assert "n1" in ran.err
+    assert "n2" in ran.err
+
+
 def test_it_says_what_is_left_to_do_after_a_theft(
     meshd: Meshd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:

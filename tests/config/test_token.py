@@ -320,5 +320,9 @@ def test_a_token_with_limits_says_them_again_and_whose_it_is(epoch: int, subnetw
     content = checksum.decode("meshd", text)
     assert not isinstance(content, checksum.Mistake)
     assert content[0] == 5
+    later = replace(network, limits=replace(limits, last_day=limits.last_day + 1))
+    other = encode_token(replace(plain, network=later))
+    at = next(at for at in range(len(text)) if text[at] != other[at])  # Somebody changes the date.
+    assert "the token is mistyped" in refusal(text[:at] + other[at] + text[at + 1 :]).what
     whole = replace(plain, network=replace(plain.network, **new))  # As such a machine shows it.
     assert decode_token(encode_token(whole)) == whole

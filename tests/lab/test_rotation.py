@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-import time
+import sys
 from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
 
 import pytest
 import yaml
 
+from meshd.errors import MeshdError
 from simulations.lab import glance
+from simulations.lab.glance import client_of
 from simulations.lab.laboratory import Laboratory
 from simulations.lab.places import NodePlaces
 from tests.lab.conftest import Bench
@@ -17,6 +20,7 @@ from tests.pages import DOCS, blocks
 pytestmark = pytest.mark.lab
 
 PAGE = DOCS / "how-to" / "token-leaked.md"
+HALTING = Path(__file__).with_name("halting.py")
 
 
 def give(node: NodePlaces, token: str) -> None:
@@ -115,17 +119,59 @@ def test_whoever_is_cut_off_meanwhile_and_whenever_the_power_fails_one_token_hol
     built.heal()
     bench.wait_until("all to have the new token", lambda: shown(bench, names) == {new})
 
-    for turn, delay_s in enumerate((0.3, 0.6, 1.0), start=1):
+    # The power fails before the cluster has the roll, and before the ledger has it.
+    for turn, (step, is_replaced) in enumerate((("swap", False), ("_publish", True)), start=1):
+        (before,) = shown(bench, names)
         built.set_clock(server, 60.0 * turn)  # Else it is too soon after the last time.
-        with ThreadPoolExecutor() as pool:
-            pool.submit(bench.demo, "exec", server, "--", "meshd", "token", "rotate")
-            time.sleep(delay_s)  # Whenever that is: nothing depends on it.
-            built.kill(server)
-        built.start(server)
+        lose_power_at(bench, built, server, step, "token", "rotate")
         bench.wait_until("all to be linked", lambda: linked(built, server) == names - {server})
-        bench.wait_until("one token to hold", lambda: len(shown(bench, names)) == 1)
-        (held,) = shown(bench, names)
-        assert held.startswith("meshd1")
+        wait_until_asked(bench, server)
+        bench.wait_until(
+            "one token to hold",
+            lambda old=before, is_new=is_replaced: (
+                [one != old for one in shown(bench, names)] == [is_new]
+            ),
+        )
+        assert all(one.startswith("meshd1") for one in shown(bench, names))
+
+
+def test_of_two_operators_at_once_one_replaces_the_token_and_the_other_is_told(
+    bench: Bench,
+) -> None:
+    built = bench.up(nodes=3, control_plane=3)
+    bench.wait_until_complete(built)
+    for name in ("n1", "n2"):
+        wait_until_asked(bench, name)
+    with ThreadPoolExecutor() as pool:
+        asked = [pool.submit(client_of(built.node(n)).post, "/v1/token", {}) for n in ("n1", "n2")]
+    (refused,) = [one.exception() for one in asked if one.exception() is not None]
+    (new,) = [one.result()["token"] for one in asked if one.exception() is None]
+    assert isinstance(refused, MeshdError)
+    assert (refused.code, "replaced the token" in refused.what) == ("MESH-4052", True)
+    bench.wait_until("all to have it", lambda: shown(bench, {"n1", "n2", "n3"}) == {new})
+
+
+def wait_until_asked(bench: Bench, server: str) -> None:
+    """Wait until k3s on a server answers for the token."""
+    asked = ("exec", server, "--", "meshd", "token", "rotate", "--dry-run")
+    bench.wait_until("k3s to take it", lambda: bench.demo(*asked).code == 0)
+
+
+def lose_power_at(bench: Bench, built: Laboratory, server: str, step: str, *command: str) -> None:
+    """Type a command on a server, cut its power at that step, and switch it on again."""
+    node = built.node(server)
+    file = node.log.with_name(f"halted at {step}")
+    daemon = ("daemon", "--config", str(node.cloud_config))
+    built.kill(server)
+    built.start(server, program=(sys.executable, "-P", str(HALTING), step, str(file), *daemon))
+    wait_until_asked(bench, server)
+    with ThreadPoolExecutor() as pool:
+        pool.submit(bench.demo, "exec", server, "--", "meshd", *command)
+        try:
+            bench.wait_until(f"the step {step}", file.exists)
+        finally:
+            built.kill(server)
+    built.start(server)
 
 
 def shown(bench: Bench, names: set[str]) -> set[str]:

@@ -12,9 +12,11 @@ from simulations.lab.servers import Unanswered, server_on
 from tests.lab.conftest import Bench
 from tests.lab.real_k3s import EITHER, either
 from tests.lab.test_repair import listed
-from tests.lab.test_rotation import codes, linked, servers
+from tests.lab.test_rotation import codes, linked, lose_power_at, servers
+from tests.pages import DOCS, blocks
 
 pytestmark = pytest.mark.lab
+PAGE = DOCS / "how-to" / "machine-stolen.md"
 LEASE = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/meshd"
 
 
@@ -70,7 +72,13 @@ def test_a_stolen_worker_is_out_and_does_not_come_back(bench: Bench, which: str)
     assert (refused.code, "MESH-4051" in refused.err) == (4, True), refused.err
     assert f"run it on one of {server}" in refused.err
 
-    done = bench.demo("exec", server, "--", "meshd", "node", "remove", stolen, "--stolen")
+    # What the how-to page shows.
+    (asks,), (removes,) = next(blocks(PAGE)).pipes()
+    asks, removes = ([stolen if word == "n4" else word for word in one] for one in (asks, removes))
+    would = bench.demo("exec", server, "--", *asks)
+    assert (would.code, "this can be done" in would.out) == (0, True), would.err
+    assert linked(built, server) == {stolen, worker}
+    done = bench.demo("exec", server, "--", *removes)
     assert done.code == 0, done.err
     assert done.out.startswith("meshd1")
     assert f"{stolen} is out" in done.err
@@ -90,6 +98,17 @@ def test_a_stolen_worker_is_out_and_does_not_come_back(bench: Bench, which: str)
     assert starts(built, [server, worker]) == started, "the others notice nothing"
     assert 0 not in started
     assert bench.unexpected_exits() == []
+
+
+def test_the_server_finishes_what_a_power_cut_left_undone_of_a_theft(bench: Bench) -> None:
+    built = bench.up(nodes=2, control_plane=1)
+    bench.wait_until_complete(built)
+    (server,) = servers(built)
+    (stolen,) = {"n1", "n2"} - {server}
+    lose_power_at(bench, built, server, "_publish", "node", "remove", stolen, "--stolen")
+    bench.wait_until("its Node to go", lambda: nodes(built) == {server})
+    bench.wait_until("it to be told", lambda: "MESH-3347" in codes(built, stolen))
+    assert linked(built, server) == set()
 
 
 def test_a_stolen_server_that_runs_on_loses_its_seat_and_nobody_waits_for_it(bench: Bench) -> None:

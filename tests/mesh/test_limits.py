@@ -97,6 +97,17 @@ def test_as_many_as_the_token_says_come_and_each_of_them_may_come_again() -> Non
     assert [server.over(node_of(one), used) for one in names] == [None, "expired"]
 
 
+@pytest.mark.parametrize("day", [0, TODAY + 3000], ids=["1970", "after the last day"])
+def test_nobody_asks_the_clock_of_a_newcomer(day: int) -> None:
+    server, now = keyring("server"), Moment(at=read_moment().at, wall_ms=day * DAY_MS)
+    me = node_of("newcomer")
+    newcomer = Keyring(token(GOOD), me, sealing_key("newcomer"), read_moment=lambda: now)
+    assert newcomer.admits(node_of("server"), newcomer[0])
+    assert server.admits(me, newcomer[0])
+    newcomer.follow(None, (), given(server, "newcomer", newcomer.ticket))
+    assert list(newcomer) == list(server)
+
+
 def test_a_machine_that_joined_so_stays_through_later_tokens_and_restarts() -> None:
     server, newcomer = keyring("server"), guest("newcomer")
     now = given(server, "newcomer", newcomer.ticket)

@@ -241,6 +241,7 @@ def _held_without_stops(self: Holder) -> Held:
 
 
 _honest_why_not, _honest_of_nodes = _enrolment._why_not, _seals._of_nodes
+_honest_follow = Rolls.follow
 _honest_take, _honest_policy = Rolls.take, _node.Policy
 
 
@@ -261,6 +262,10 @@ def _of_strangers_too(directory: Any, *others: Any) -> Any:
 def _take_no_memory(self: Rolls, author: Any, key: str, value: bytes) -> None:
     if not key.endswith("/roll"):
         _honest_take(self, author, key, value)
+
+
+def _follow_without_ticket(self: Rolls, _ticket: bytes = b"") -> Roll | None:
+    return _honest_follow(self)
 
 
 def _all_held_seats(**rules: Any) -> Any:
@@ -374,6 +379,7 @@ BROKEN = {
                 (Roll, "follows", lambda roll, other, _author: roll.number > other.number),
             ),
             _without("forgets-which-roll", (Rolls, "take", _take_no_memory)),
+            _without("newcomers-follow-any-roll", (Rolls, "follow", _follow_without_ticket)),
             _without("listens-before-the-roll", (_world, "read_roll", lambda *_: (None, (), ()))),
             _without("beside-an-older-meshd", (_enrolment, "_older", lambda _: ())),
             _without("two-at-once", (_enrolment, "refuse_at_once", lambda *_: None)),

@@ -167,6 +167,7 @@ BY_ROTATION = {
     "rolls-of-workers": (THIEF, ("left out", "thief is faster")),
     "rolls-of-stolen-servers": (THIEF, MISLED),
     "forgets-which-roll": (THIEF, (*MISLED, "twice")),
+    "newcomers-follow-any-roll": (THIEF, (*MISLED, "twice", "newcomer")),
     "listens-before-the-roll": ("nobody forgets a roll", MISLED),
     "beside-an-older-meshd": ("no roll beside an older meshd", ("older meshd",)),
     "two-at-once": ("of two operators at once one is refused", ("two at once",)),

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from statistics import mean
 
+import msgspec
 import pytest
 
 from meshd.node import Node
 from roles import Bounds
 from simulations.model.disaster import missing
-from simulations.model.rotation import CHANCES
+from simulations.model.machine import ticket_of
+from simulations.model.rotation import CHANCES, rotate, upgrade
 from simulations.model.runs import MESHD, run_seed
 from simulations.model.scenario import Scenario, calm
 from simulations.model.world import World
@@ -18,9 +21,10 @@ SERVER = "left out", "a server, beside workers"
 
 
 def rotation_of(seed: int, *happens: str) -> Scenario:
-    """Return three servers and two workers, to which this happens and nothing else."""
+    """Return three servers and some workers, to which this happens and nothing else."""
     assert set(happens) <= CHANCES.keys()
-    scenario = calm(Bounds.bounded(control_plane=3, nodes_max=5), 5, seed=seed, k3s_slowness=0.3)
+    bounds, machines = Bounds.bounded(control_plane=3, nodes_max=5), 5 + ("newcomer" in happens)
+    scenario = calm(bounds, machines, seed=seed, k3s_slowness=0.3)
     return replace(scenario, chances=tuple((what, float(what in happens)) for what in CHANCES))
 
 
@@ -34,6 +38,44 @@ def test_a_cluster_whose_token_is_never_replaced_notices_nothing() -> None:
         keys = {key for _, key in node.replica.entries}
         assert not [key for key in keys if key.startswith("keyring/") or key.endswith("/roll")]
         assert (node.roll, machine.roll, machine.facts.ticket) == (None, None, b"")
+
+
+def cost_of_a_newcomer(seed: int, *, is_replaced: bool) -> tuple[float, int, int]:
+    """Return how long a sixth machine takes until it works, and frames and bytes to and from it."""
+    scenario = calm(Bounds.bounded(control_plane=3, nodes_max=5), 6, seed=seed, k3s_slowness=0.3)
+    *others, last = scenario.machines
+    world = World(replace(scenario, machines=(*others, replace(last, boots_at_s=100.0))), MESHD)
+    *members, newcomer = world.machines
+    for machine in world.machines:
+        upgrade(world, machine)
+    world.timeline.run_until(60.0)
+    if is_replaced:
+        assert any(rotate(world, one) for one in members)
+        newcomer.facts = msgspec.structs.replace(newcomer.facts, ticket=ticket_of(newcomer.node, 1))
+    sizes: list[int] = []
+
+    def count(source: int, target: int, frame: bytes) -> None:
+        if last.index in (source, target):
+            sizes.append(len(frame))
+
+    world.network.before_delivery = count
+    world.timeline.run_until(100.0)
+    while not newcomer.k3s.ready:
+        assert world.timeline.now < 200.0, "it does not get in"
+        world.timeline.run_until(world.timeline.now + 0.1)
+    took_s = world.timeline.now - 100.0
+    world.timeline.run_until(130.0)
+    return took_s, len(sizes), sum(sizes)
+
+
+def test_a_newcomer_pays_next_to_nothing_for_a_token_that_was_replaced() -> None:
+    before, after = (
+        [cost_of_a_newcomer(seed, is_replaced=is_replaced) for seed in range(3)]
+        for is_replaced in (False, True)
+    )
+    (took_s, *sent), (takes_s, *sends) = (map(mean, zip(*x, strict=True)) for x in (before, after))
+    assert takes_s < took_s + 3.0  # The simulated k3s looks every 2 s.
+    assert all(now < 1.5 * then for then, now in zip(sent, sends, strict=True))  # Seeds differ so.
 
 
 @pytest.mark.parametrize(
