@@ -210,6 +210,7 @@ def _of_nodes(directory: Directory, standing: Standing, plan: ClusterPlan) -> _N
             for name in SERVER_SECRETS
             if seat.node not in (directory.me, plan.initialiser)
             if (facts := directory[seat.node].facts) is not None
+            if not directory[seat.node].is_outside
         }
     if serves and _may_vouch(directory, plan):
         # In a crowd only those that are heard: the others may be forged.

@@ -64,6 +64,12 @@ def test_after_done_workers_get_the_agent_token_and_nothing_else() -> None:
     assert asked(Seals(), found, FORMED, 0.0, EVERYTHING_TO_SERVERS) == [("n3", "agent-token")]
 
 
+def test_a_machine_that_is_shut_out_as_it_gets_its_seat_gets_no_secret() -> None:
+    found = people.directory(0)
+    found[people.IDS[2]].is_outside = True
+    assert {name for name, _ in asked(Seals(), found, FORMED, 0.0)} == {"n1", "n3", "n4"}
+
+
 def test_in_a_crowd_machines_that_nobody_hears_get_nothing_yet() -> None:
     found = people.directory(0)
     found[people.IDS[4]].connected = False
