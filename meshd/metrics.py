@@ -222,13 +222,13 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         name="meshd_relay_connections",
         kind="gauge",
-        help="How many connections between other nodes this one passes on.",
+        help="How many connections between other nodes this one relays.",
         read=lambda of: _one(of.tally.carried()[0]),
     ),
     Metric(
         name="meshd_relay_bytes_total",
         kind="counter",
-        help="Bytes that this node passed on between other nodes.",
+        help="Bytes that this node relayed between other nodes.",
         read=lambda of: _one(of.tally.carried()[1]),
     ),
     Metric(
@@ -288,7 +288,7 @@ METRICS: tuple[Metric, ...] = (
         name="meshd_event_loop_lag_seconds",
         kind="gauge",
         help="How late a timer of the event loop was, the worst of the last one to two minutes; "
-        "it is looked at every two seconds.",
+        "it is checked every two seconds.",
         read=lambda of: _one(of.tally.lag.worst_s),
     ),
 )

@@ -48,7 +48,7 @@ def test_k3s_runs_on_under_openrc_while_meshd_is_restarted_and_upgraded(package:
         machine.wait_for(READY)
 
         removed = machine.run("dpkg --remove meshd")
-        assert (removed.returncode, "k3s runs on" in removed.stderr) == (0, True), removed
+        assert (removed.returncode, "k3s keeps running" in removed.stderr) == (0, True), removed
         machine.say(K3S)
         machine.say("dpkg --install /root/meshd.deb")
         machine.wait_for(READY)

@@ -136,7 +136,7 @@ def _k3s_outlives_all_changes(machine: Machine) -> None:
     machine.wait_for("meshd wait --for ready --timeout 10s")
 
     removed = machine.run("dpkg --remove meshd")
-    assert (removed.returncode, "k3s runs on" in removed.stderr) == (0, True), removed
+    assert (removed.returncode, "k3s keeps running" in removed.stderr) == (0, True), removed
     assert machine.run("command -v meshd").returncode != 0
     machine.say("dpkg --install /root/meshd.deb")
     machine.say("systemctl is-enabled meshd")
@@ -244,7 +244,7 @@ def test_an_rpm_and_a_system_extension_do_the_same(package: Path) -> None:
         machine.say(install)
         machine.wait_for("meshd wait --for ready --timeout 10s")
         removed = machine.run("rpm --force-debian --erase meshd")
-        assert (removed.returncode, "k3s runs on" in removed.stderr) == (0, True), removed
+        assert (removed.returncode, "k3s keeps running" in removed.stderr) == (0, True), removed
         assert machine.run("command -v meshd").returncode != 0
 
         # A container has no loop device, and systemd takes a folder as well.
