@@ -1,4 +1,4 @@
-"""Who wrote something: Ed25519 identities, and the only place where signatures are made or checked.
+"""Authorship: Ed25519 identities, and the only place where signatures are made or checked.
 
 A node id is the text form of a libp2p peer id (identity multihash of the protobuf-encoded
 Ed25519 public key, base58btc; libp2p specs, peer-ids/peer-ids.md), so the mesh, the ledger and the

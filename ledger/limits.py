@@ -17,8 +17,8 @@ AUTHORS_MAX = 4096
 LEDGER_MAX_BYTES = 64 * MIB  # In memory: encoded entries, and what Python needs for each.
 ENTRY_COST_BYTES = KIB
 STRANGERS_MAX = 1024
-"""With so many authors only those get a place to whom links lead."""
-STRANGERS_MAX_BYTES = 16 * MIB  # Likewise, with so much in all.
+"""With this many authors, only those that links lead to get a place."""
+STRANGERS_MAX_BYTES = 16 * MIB  # Likewise, at this total size.
 
 AUTHOR_KEYS_MAX = 1000  # A tombstone counts.
 AUTHOR_MAX_BYTES = 4 * MIB  # Of encoded entries.

@@ -129,7 +129,7 @@ class KeepEntries(msgspec.Struct, frozen=True):
 
     Args:
         entries: what is new.
-        forgotten: authors of whom nothing is kept any more; deleted before `entries` are written.
+        forgotten: authors of which nothing is kept now; deleted before `entries` are written.
     """
 
     entries: tuple[Entry, ...]

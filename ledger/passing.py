@@ -2,8 +2,8 @@
 
 All neighbours of an author hear of an entry at the same time. If each passed it on at once, a node
 with seven links would receive it seven times. So each waits a short random time, and most hear it
-from one another first. Who tells whom follows from rings: orders of all nodes that everybody
-computes alike.
+from one another first. Rings decide which node tells which: orders of all nodes that each
+node computes alike.
 """
 
 from __future__ import annotations

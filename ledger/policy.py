@@ -1,4 +1,4 @@
-"""Who may write what: authority by key, judged before a signature is looked at.
+"""Which node may write what: authority by key, judged before a signature is looked at.
 
 | key | author |
 |---|---|
@@ -10,7 +10,7 @@
 
 Nothing writes `cluster/order/<node>` and `revoke/<id>` yet. Everything else is refused.
 
-Answers must never turn from accept to refuse (one who held a seat stays one who held a seat):
+Answers must never turn from accept to refuse (a node that once held a seat has always held one):
 replicas pass on what they once accepted, and one that refuses it blames an honest peer.
 What an entry is still good for *now* is its reader's question.
 """

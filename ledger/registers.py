@@ -1,11 +1,11 @@
 """The registers a replica holds: a join semilattice with a root that names its state.
 
 Two instances have equal roots exactly if they hold the same entries. Digests are remembered per
-author and made anew only for authors that changed.
+author and recomputed only for authors that changed.
 
 When there are many authors, those nearer to this node keep their places (`AuthorRoom`). Anybody who
 holds the token can make up authors. None of them has a link to an honest node, and links that they
-make up among themselves lead no nearer than the one who speaks for them. So a node with a link of
+make up among themselves lead no nearer than the node that speaks for them. So a node with a link of
 its own always gets a place. Below `STRANGERS_MAX` authors there is room for all, near or not.
 """
 
@@ -45,7 +45,7 @@ class _Shelf:
 
 
 class Registers:
-    """Every register's newest entry, and proof against authors who contradicted themselves."""
+    """Every register's newest entry, and proof against authors that contradicted themselves."""
 
     def __init__(self) -> None:
         self._all: dict[Register, Entry] = {}
@@ -179,7 +179,7 @@ class AuthorRoom:
     Args:
         node: this one.
         registers: the ledger.
-        places: for each author to whom links lead, how many of them; or a `Nearness`.
+        places: for each author that links lead to, how many it takes; or a `Nearness`.
     """
 
     def __init__(

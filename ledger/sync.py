@@ -1,10 +1,10 @@
-"""Anti-entropy: how two replicas find what differs with few bytes, and with whom that is done when.
+"""Anti-entropy: how two replicas find what differs with few bytes, and when, with which peer.
 
 `ledger.replica` pushes news; all else is pulled here, by one exchange at a time. So a newcomer with
 seven neighbours fetches the ledger once. No peer is trusted to answer: whatever does not come is
 asked for elsewhere.
 
-An author costs 12 bytes if both hold the same of it. Short digests are salted anew for each
+An author costs 12 bytes if both hold the same of it. Short digests are salted afresh for each
 exchange, so a collision, prepared or not, hides a difference from one exchange at most.
 """
 
@@ -149,7 +149,7 @@ _COMPARED_AFTER_S = (0.2, 0.5)
 """How long news has to go round before neighbours see whether both have it. A guess."""
 
 _COMPARED_MAX = 4
-"""So many neighbours are asked. A node has few others, except while it votes."""
+"""How many neighbours are asked. A node has few others, except while it votes."""
 
 _COMPARED_AGAIN_S = 3.0
 _COMPARED_AGAIN_PER_AUTHOR_S = 0.3
@@ -213,7 +213,7 @@ class Sync:
         self._rng = rng
         self._links: dict[NodeId, _Link] = {}
         self._pulling: _Pulling | None = None
-        self._owed: dict[NodeId, Instant] = {}  # When to send a root to whom, besides the rounds.
+        self._owed: dict[NodeId, Instant] = {}  # When each is sent a root, besides the rounds.
         self._shunned: dict[NodeId, Instant] = {}
         self._round_at = self._next_round(now)
         self._quiet_since = now

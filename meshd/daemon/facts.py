@@ -38,8 +38,8 @@ from roles.limits import limits_in
 
 FACTS_INTERVAL_S = 5.0  # Between looks at the node address, beside those the mesh asks for.
 NEWS_INTERVAL_S = 0.5
-"""Between looks at who has a hardware number of this machine, which all have to know before they
-vote on a cluster; and at whether the network changed, while it is not known which of several
+"""Between checks for nodes with this machine's hardware identifier, which all must know before they
+vote on a cluster; and of whether the network changed, while it is not known which of several
 interfaces is the one."""
 
 RELAY_MEMORY_MIN_MIB = 512

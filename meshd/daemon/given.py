@@ -1,4 +1,4 @@
-"""What the shell adds to an explanation: where settings stand, and whom the mesh has met."""
+"""What the shell adds to an explanation: where settings are, and which peers the mesh met."""
 
 from __future__ import annotations
 

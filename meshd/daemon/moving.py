@@ -25,7 +25,7 @@ from meshd.node.resets import Move, moved_alone
 LOOK_EVERY_S = 2.0
 
 OLD_ADDRESS_MAY_RETURN_S = 10.0
-"""So long the new address must stay the same. A guess: a DHCP server that gave it has answered, so
+"""How long the new address must stay the same. A guess: a DHCP server that gave it has answered, so
 the old one seldom comes back; and if it does, the cluster follows once more."""
 
 OTHER_INTERFACE_S = 300.0

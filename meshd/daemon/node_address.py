@@ -1,8 +1,8 @@
 """At which of its addresses the others reach this machine: that one k3s gets.
 
-The card with the default route may be one that leads to nobody: VirtualBox and Vagrant give every
-machine a NAT of its own there, with the same address on all. So each card's address is tried: a
-connection made from it is answered only if the other machine can send to it.
+The interface with the default route may lead to no other machine: VirtualBox and Vagrant give every
+machine a NAT of its own there, with the same address on all. So each interface's address is tried:
+a connection made from it is answered only if the other machine can send to it.
 
 Invariant: an address that a plan names, or that k3s here was started with, stays for as long as
 this machine has it.
@@ -72,10 +72,10 @@ class OwnAddress:
     async def look(
         self, others: Mapping[NodeId, Sequence[TcpAddress]], *, joins: bool
     ) -> str | None:
-        """Try the cards with those who came since; return what is worth telling about it.
+        """Try the interfaces with the nodes that came since; return what is worth telling.
 
         Args:
-            others: who is there, as `others_of` returns them.
+            others: the nodes that are there, as `others_of` returns them.
             joins: there is a cluster already.
         """
         choice = self._choice()
@@ -89,9 +89,9 @@ class OwnAddress:
         for one in choice:
             await self._try(one.ip, others)
             if self._reaches(one) == len(others):
-                break  # No other card could do better.
+                break  # No other interface could do better.
         self._tried = frozenset(one.ip for one in choice)
-        # No plan is made with fewer; who joins a cluster needs any of its servers.
+        # No plan is made with fewer; joining a cluster needs any one server.
         bounds = self._settings.bounds
         needed = 1 if joins else max(bounds.control_plane, bounds.quorum) - 1
         self._missing = min(needed, OTHERS_MAX) - len(others)
@@ -126,9 +126,9 @@ class OwnAddress:
 
 
 def others_of(node: Node) -> dict[NodeId, list[TcpAddress]]:
-    """Return who is there, with the addresses that its mesh listens at.
+    """Return the nodes that are there, with the addresses that each one's mesh listens at.
 
-    Who runs no k3s has none: it counts as there, and says nothing about a card.
+    A node without k3s has none: it counts as there, and says nothing about an interface.
     """
     present = node.directory.present()
     found = {

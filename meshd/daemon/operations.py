@@ -142,7 +142,7 @@ class Operations:
             return charter if wanted.dry_run else made
 
         if node.standing.plan is None or node.standing.plan.seat_of(node.me) is None:
-            change(Charter(target=1))  # It says who can be asked.
+            change(Charter(target=1))  # It says which nodes can be asked.
         charter = await self._cluster.edit_charter(change)
         if charter is None:
             raise MeshdError(

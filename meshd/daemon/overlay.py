@@ -168,7 +168,7 @@ class Overlay:
         has_seat = plan is not None and plan.seat_of(self._me) is not None
         if self._place is None and not has_seat:
             if not (node.replica.caught_up or node.bounds.quorum == 1):
-                return None  # Somebody may have it already: who is there is asked first.
+                return None  # Another node may have it already: those present are asked first.
             own = Range(name=OVERLAY, network=network, place="p2p.meshd.overlay_cidr")
             for overlap in read_overlaps([own]):
                 what = f"k3s gets no address on the overlay: {overlap.clause}"
@@ -182,7 +182,7 @@ class Overlay:
     def _claims(self, node: Node) -> dict[NodeId, str]:
         """Return which address each node says it has; of this one what the disk says.
 
-        Only the overlay's own can be had: else a member could have the packets for any other.
+        Only overlay addresses count: otherwise a member could get the packets for any other.
         """
         said = {known.node: known.facts.overlay for known in node.directory if known.facts}
         network = self._settings.overlay_range

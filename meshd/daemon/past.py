@@ -19,7 +19,7 @@ SPACING_S = 1.0
 
 SPACING_MAX_S = 5.0
 REST = 20.0
-"""So many times as long as a look took is the pause after it: a slow machine has other work."""
+"""The pause after a look, as a multiple of its duration: a slow machine has other work."""
 
 AGAIN_S = 10.0
 """Some of what is shown follows from time alone."""
@@ -32,7 +32,7 @@ async def keep_past(
     *,
     read_moment: Callable[[], Moment],
 ) -> None:
-    """Write down each change, until cancelled, and show it to those who look on."""
+    """Write down each change, until cancelled, and show it to the watchers."""
     diary = Diary()
     while True:
         turns, began = driver.turns, trio.current_time()

@@ -1,7 +1,7 @@
 """Says on the machine's own screen, above the login prompt, how the cluster is.
 
 agetty prints the files of /etc/issue.d, and the package links one of them to `FILE`. It prints all
-of them anew when `RELOAD` is touched, unless somebody is typing (util-linux, agetty(8)).
+of them again when `RELOAD` is touched, unless somebody is typing (util-linux, agetty(8)).
 """
 
 from __future__ import annotations

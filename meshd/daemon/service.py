@@ -1,6 +1,6 @@
 """Tells the service manager that the daemon is ready, and from then on that it lives.
 
-Both mean that the API answers on its own socket: whoever waits for the service can ask it at once.
+Both mean that the API answers on its own socket: whatever waits for the service can ask it at once.
 An API that says what is wrong lives, for to start the daemon again mends no disk.
 """
 

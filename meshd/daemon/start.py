@@ -278,7 +278,7 @@ async def _serve(
 async def _answer(
     view: View, operations: Operations, driver: Driver[Node], sockets: Sequence[socket.socket]
 ) -> None:
-    """Serve the local API, and read Kubernetes for those who ask it what runs."""
+    """Serve the local API, and read Kubernetes for clients that ask what runs."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(view.workloads.run, driver)
         await serve_api(view, operations, sockets)

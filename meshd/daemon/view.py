@@ -150,10 +150,10 @@ class View:
             await self._driver.history_grew.park()
 
     def kubeconfig_sources(self, recipients: Sequence[str]) -> dict[str, object]:
-        """Return where a kubeconfig may be had: a file on a server, copies that are sealed.
+        """Return where to get a kubeconfig: a file on a server, copies that are sealed.
 
-        Nothing here is secret: who may read that file decides its mode, and each copy opens for
-        the owner of a key only.
+        Nothing here is secret: that file's mode decides which users may read it, and each copy
+        opens for the owner of a key only.
         """
         node = self._driver.node
         entries = [
@@ -199,7 +199,7 @@ class View:
         return None
 
     def stalled_reason(self) -> str | None:
-        """Return why this daemon is of no use as it is, or None: loop and database are alive."""
+        """Return why this daemon is unusable as it is, or None: loop and database are alive."""
         trouble = self._driver.storage_trouble
         if trouble is not None:
             return f"{trouble.code}: {trouble.what}"

@@ -47,7 +47,7 @@ class Vitals:
             place = next(one for one in (self._folder, *self._folder.parents) if one.exists())
             total, used, free = shutil.disk_usage(place)
         except OSError:
-            return  # Whoever writes there says so.
+            return  # The writer reports that.
         percent = 100 * used / max(used + free, 1)  # As df(1), without what is kept for root.
         if not self.disk_gib or abs(percent - self.disk_used_percent) >= DISK_STEP_PERCENT * 0.8:
             self.disk_used_percent = round(percent / DISK_STEP_PERCENT) * DISK_STEP_PERCENT

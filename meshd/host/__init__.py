@@ -1,1 +1,1 @@
-"""This machine as it is, read in one way for all who ask."""
+"""This machine as it is, read in one way for all callers."""

@@ -1,7 +1,7 @@
 """Tells the LAN at once that an address has moved to this machine.
 
-Who talked to the address a moment ago goes on sending to the machine that had it, for some 40 s.
-Every ARP request names its sender, and whoever knows that address takes the new place over (kernel
+A host that talked to the address a moment ago keeps sending to the machine that had it, for some 40
+s. Every ARP request names its sender, and a host that knows that address updates its entry (kernel
 net/ipv4/arp.c, arp_process). So it is enough to ask for a machine from there, with no right to send
 packets of one's own making. IPv6 asks by multicast, which the others do not hear.
 """

@@ -29,7 +29,7 @@ def write_whole(
         path: the file.
         content: what it shall hold.
         mode: its permissions, whatever the umask.
-        owner: its user and group; None leaves those of whoever runs this.
+        owner: its user and group; None leaves those of this process.
 
     Raises:
         OSError: the file cannot be read or written.

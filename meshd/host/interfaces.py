@@ -1,7 +1,7 @@
 """This machine's network interfaces and addresses, and news of their changes (rtnetlink(7)).
 
-The only reader: the mesh, its beacon, the address of k3s and the card of the virtual address follow
-from the same list, so an interface is there for all of them or for none.
+The only reader: the mesh, its beacon, the address of k3s and the interface of the virtual address
+follow from the same list, so an interface is there for all of them or for none.
 """
 
 from __future__ import annotations
@@ -139,7 +139,7 @@ def interface_towards(host: str) -> Interface | None:
         OSError: no way leads there.
     """
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
-    # Only so the card behind a % is heeded.
+    # Only this honours the interface after a %.
     (*_, place), *_ = socket.getaddrinfo(host, 9, family, flags=socket.AI_NUMERICHOST)
     with socket.socket(family, socket.SOCK_DGRAM) as sock:
         sock.connect(place)  # Sends nothing; the kernel looks its route up.

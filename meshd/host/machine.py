@@ -1,7 +1,7 @@
 """What this machine can say about itself: its node address, memory and cores.
 
 The node address is what k3s and etcd are reached at. Once k3s has started with one it must not
-change (etcd refuses a member whose address moved), so it is frozen by whoever starts k3s.
+change (etcd refuses a member whose address moved), so it is frozen by the code that starts k3s.
 """
 
 from __future__ import annotations
@@ -36,11 +36,11 @@ def node_addresses(
     vip: str | None,
     default_route: str | None,
 ) -> tuple[NodeAddress, ...]:
-    """Return the addresses that k3s may use, one of each card, the most likely first.
+    """Return the addresses that k3s may use, one per interface, the most likely first.
 
-    Cards count in this order: the one that the operator named; those that run; those on the VIP's
-    subnet. Of several that are left, the one with the default route is the most likely; then the
-    order of their networks decides, which is the same on all machines. Never the VIP itself.
+    Interfaces count in this order: the one that the operator named; those that run; those on the
+    VIP's subnet. Of several that are left, the one with the default route is the most likely; then
+    the order of their networks decides, which is the same on all machines. Never the VIP itself.
 
     Args:
         interfaces: all of this machine's.
@@ -192,7 +192,7 @@ def read_address_problem(*, wanted: str | None, vip: str | None) -> str | None:
 
 
 def hardware_address(neighbours: str, ip: str) -> str | None:
-    """Return who has an address of the LAN, by the text of /proc/net/arp; None if nobody is known.
+    """Return the hardware that has a LAN address, by the text of /proc/net/arp; None if unknown.
 
     Columns: address, type, flags, hardware address, mask, interface (net/ipv4/arp.c).
     """
@@ -232,7 +232,7 @@ def held_addresses() -> frozenset[str]:
 
 def _table(table: str) -> str:
     try:
-        return Path(table).read_text(encoding="utf-8", errors="replace")  # Names of cards.
+        return Path(table).read_text(encoding="utf-8", errors="replace")  # Names of interfaces.
     except OSError:
         return ""  # This kernel does not know the family.
 

@@ -10,8 +10,8 @@ _PR_SET_DUMPABLE = 4  # linux/prctl.h
 def keep_memory_private() -> None:
     """Let no other process of this user read it, and no core file be written: prctl(2).
 
-    Who may trace any process, as root usually may, still can. Programs that are started from here
-    have their own say.
+    A user that may trace any process, as root usually may, still can. Programs that are started
+    from here have their own say.
     """
     prctl = ctypes.CDLL(None).prctl
     prctl.argtypes = (ctypes.c_int, *(ctypes.c_ulong,) * 4)

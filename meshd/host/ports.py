@@ -1,4 +1,4 @@
-"""Which ports are open here, by whom, and with whom this machine talks, as /proc says (proc(5))."""
+"""Which ports are open here, their processes, and this machine's peers, from /proc (proc(5))."""
 
 from __future__ import annotations
 

@@ -32,7 +32,7 @@ def read_room(folder: Path) -> Room | None:
         place = next(one for one in (folder, *folder.parents) if one.exists())
         found, disk = os.statvfs(place), place.stat().st_dev
     except OSError:
-        return None  # It fails, or is away: whoever writes there says so.
+        return None  # It fails, or is away: the writer reports that.
     return Room(
         disk=disk,
         free_bytes=found.f_bavail * found.f_frsize,

@@ -17,7 +17,7 @@ from uuid import uuid4
 import trio
 
 SERVICE_MANAGER = "MESHD_SERVICE_MANAGER"
-"""The variable by which a service tells its daemon who started it, `systemd` or `openrc`."""
+"""The variable by which a service tells its daemon what started it, `systemd` or `openrc`."""
 
 _UNIT = "meshd-command-{}.service"
 _BESIDE = (

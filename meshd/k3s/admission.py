@@ -1,7 +1,8 @@
 """Which Nodes may be in Kubernetes, once the token was replaced: a list, and two policies.
 
 Kubernetes takes no certificate back, and k3s gives a worker one for any name that is free. So the
-list says who may write, not who may not. Invariant: no kubelet stops because the list is missing.
+list says which Nodes may write, not which may not. Invariant: no kubelet stops because the list is
+missing.
 """
 
 from __future__ import annotations
@@ -41,8 +42,8 @@ class Admission:
         """Put right what is not as it should be; return whether Kubernetes has taken it all.
 
         A name without a Node stays on the list only while its machine is heard: k3s would give its
-        certificate to anybody who has the agents' token. What an owner adds stays. Nodes of those
-        who were shut out are deleted, so that their pods start elsewhere.
+        certificate to anybody who has the agents' token. What an owner adds stays. Nodes of
+        machines that were shut out are deleted, so that their pods start elsewhere.
 
         Args:
             belonging: whose Nodes may be, and whose may not.

@@ -15,7 +15,7 @@ from meshd.k3s.records import Held
 from meshd.k3s.restarts import RUNS_S
 
 PATIENCE_S = 120.0
-"""So long a server that others find may not let this node in, doubled each time. A guess: a slow
+"""How long a server that others find may keep this node out; doubled each time. A guess: a slow
 board joins within a minute, and each restart costs what was begun."""
 
 _DOUBLINGS_MAX = 5

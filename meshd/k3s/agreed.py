@@ -33,7 +33,7 @@ class Asked(msgspec.Struct, frozen=True, kw_only=True):
     vip: str | None
 
     def digest(self, password: str) -> str:
-        """Return what tells this from others; who lacks the password learns nothing by it.
+        """Return what tells this from others; it reveals nothing without the password.
 
         It has two parts, with a dash between them: what all servers are to have, and what is this
         machine's own, if anything is. Spelling does not count, nor does what is not set.

@@ -44,7 +44,7 @@ Listed = list[dict[str, Any]]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class VipLease:
-    """kube-vip's Lease: who serves the VIP, and when that was last renewed (holder's clock)."""
+    """kube-vip's Lease: which node serves the VIP, and when it was renewed (holder's clock)."""
 
     holder: str
     renewed: str

@@ -96,7 +96,7 @@ class Client:
 
     Args:
         base: URL of the server.
-        context: whom it trusts, and as whom it comes.
+        context: the authority that it trusts, and its own certificate.
     """
 
     def __init__(self, base: str, context: ssl.SSLContext) -> None:

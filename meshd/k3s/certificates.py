@@ -36,7 +36,7 @@ def renewed_within(version: str | None) -> timedelta:
 def soon_end(paths: K3sPaths, wall_ms: int, within: timedelta = SOON) -> datetime | None:
     """Return when the first of them ends, if that is soon.
 
-    Whoever has k3s make certificates for 30 days has them renewed when half of that is over, and
+    Certificates that k3s makes for only 30 days are renewed when half of that is over, and
     not at each look.
     """
     now, ends = datetime.fromtimestamp(wall_ms / 1000, UTC), []

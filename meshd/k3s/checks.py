@@ -1,9 +1,9 @@
 """Why k3s must not be started on this disk, now: pure.
 
-`reconcile` asks before it has k3s' files written, the gate before every start, whoever starts it.
+`reconcile` asks before it has k3s' files written, the gate before every start, whatever starts it.
 Invariants: server files without meshd's mark, or with the mark of another cluster, are never
-started and never deleted; a cluster is started anew on this node only while it certainly never had
-a database here. The mark is written before k3s' first start, in the folder that carries the
+started and never deleted; a cluster is started afresh on this node only while it certainly never
+had a database here. The mark is written before k3s' first start, in the folder that carries the
 database, so that setting the folder aside by one rename takes the mark along. As the whole folder
 can be lost (not mounted, wiped), meshd's own folder too tells of the first start.
 """
@@ -119,7 +119,7 @@ def objection(
 
 
 def _loss(disk: Disk, first_start: FirstStart) -> str | None:
-    """Return what a node that would start its cluster anew has lost, or None if nothing."""
+    """Return what a node that would start its cluster afresh has lost, or None if nothing."""
     mark = disk.server_mark
     if disk.has_etcd:
         return None

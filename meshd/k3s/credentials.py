@@ -51,7 +51,7 @@ class CandidateSecrets:
 
     Args:
         tls: (path below k3s' `server/tls`, content), sorted.
-        server_token: 64 hex digits; whoever knows it administers the cluster.
+        server_token: 64 hex digits; its holder administers the cluster.
         agent_token: 64 hex digits; lets workers join and nothing more.
     """
 

@@ -56,7 +56,7 @@ def chosen(names: Collection[str], architecture: str) -> tuple[str | None, tuple
 def contradicted(sums: Mapping[str, str], name: str, sha256: str) -> bool:
     """Whether a list of sums says that a file is damaged.
 
-    It may lack images that somebody added, but not k3s, which may bear another name there.
+    It may lack images that somebody added, but not k3s, which may have another name there.
     """
     is_listed = name in sums or name.startswith("k3s")
     return bool(sums) and is_listed and sha256 not in sums.values()

@@ -1,6 +1,6 @@
 """Holds the virtual address until kube-vip runs: its pod starts 5 to 15 s after the cluster forms.
 
-This server goes by kube-vip's own rule: whoever has its Lease has the address. kube-vip here uses
+This server goes by kube-vip's own rule: the holder of its Lease has the address. kube-vip here uses
 the same name in the Lease, and so takes over at once. Elsewhere it waits until the Lease has ended.
 
 Invariant: the address leaves this machine before the Lease ends, also if meshd hangs or dies. The
@@ -28,7 +28,7 @@ from meshd.k3s.vip_guard import Guardian, take_off
 
 LEASE_S = 15
 MARGIN_S = 3.0  # The kernel may take an address off a second late.
-COMMAND_S = 2.0  # So long `ip` may take on a busy machine.
+COMMAND_S = 2.0  # How long `ip` may take on a busy machine.
 RENEW_S = 2.0
 RENEW_S_MAX = 3.0  # On a slow machine; the kernel takes the address off after three of these.
 TRY_S = 0.5
@@ -43,7 +43,7 @@ class EarlyVip:
     """One address on one interface of this server.
 
     Args:
-        guardian: who has it taken off while the API here is silent.
+        guardian: removes it while the API here is silent.
     """
 
     def __init__(self, paths: K3sPaths, guardian: Guardian, address: str, interface: str) -> None:

@@ -1,6 +1,6 @@
-"""Ends k3s on this machine for good, with all that it started: for who stops or leaves.
+"""Ends k3s on this machine for good, with all that it started: to stop or to leave.
 
-Only while no supervisor runs, who would start it again.
+Only while no supervisor runs, which would start it again.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ async def end_k3s(state_dir: Path, vip: str | None) -> bool:
 
     Args:
         state_dir: meshd's.
-        vip: kube-vip leaves it on the card when it is killed, and it must be on one machine only.
+        vip: kube-vip leaves it on the interface when it is killed; only one machine may have it.
 
     Raises:
         OSError: the address could not be taken off.

@@ -1,7 +1,7 @@
 """What surrounds k3s: which variables it gets, and what it reaches without a proxy.
 
-Invariants: whoever started the daemon, a service manager or a person's shell, k3s gets the same;
-nobody who names a proxy has to know the machines' addresses.
+Invariants: whatever started the daemon, a service manager or a person's shell, k3s gets the same;
+naming a proxy takes no knowledge of the machines' addresses.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _EXCEPTIONS = "NO_PROXY"
 _UNDER_SYSTEMD = {"INVOCATION_ID": "0" * 31 + "1"}
 """k3s has the kubelet and containerd use systemd's control groups if this variable has any value
 (pkg/agent/containerd/config_linux.go). Pods do not outlive a change of that, so the machine decides
-it, not who started the daemon."""
+it, not what started the daemon."""
 
 
 FILES = (

@@ -105,7 +105,7 @@ class Executor:
     Args:
         state_dir: meshd's.
         paths: where k3s' files are.
-        hostinit: who holds k3s.
+        hostinit: what holds k3s.
         preparation: writes those files.
         clock: returns CLOCK_BOOTTIME, in seconds.
         look_around: returns the machine as it is at this moment.
@@ -308,7 +308,7 @@ class Executor:
             raise OSError(errno.EINVAL, "meshd's mark is gone or damaged: restore it", file)
         if reset.snapshot:  # Another k3s may have restored it than the one that worked before.
             remove_file(copy_of(self.state_dir))
-        # From now on this node may be the only server: what it lost is never begun anew.
+        # From now on this node may be the only server: what it lost is never begun afresh.
         write_first_start(self.state_dir, reset.cluster_id, "begun")
 
     def _put_back(self, reset: Reset) -> None:

@@ -1,7 +1,7 @@
-"""The gate before every start of k3s: whoever starts it, only what meshd decided is let through.
+"""The gate before every start of k3s: whatever starts it, only what meshd decided passes.
 
 A person who types `systemctl start k3s`, an image that enabled k3s and meshd's own supervisor all
-come through here; genesis.md says who does not. It needs no daemon: it goes by a permit that
+come through here; genesis.md says what does not. It needs no daemon: it goes by a permit that
 the daemon left beside its state, and by what lies on the disk. Invariant: without a permit that
 fits the disk and k3s' whole configuration nothing is started; with one for a formed cluster,
 nothing that may be broken about meshd keeps a member of it from starting.
@@ -42,7 +42,7 @@ def refusal(
         argv: k3s' whole command line, with the binary.
         environment: k3s' own.
         state_dir: meshd's.
-        has_fuse: whether whoever starts k3s puts a fuse beside it, as meshd's supervisor does.
+        has_fuse: whether what starts k3s puts a fuse beside it, as meshd's supervisor does.
         newest_generation: the highest generation of the cluster known to the nodes that could be
             asked; None if nobody answered.
         newest_epoch: likewise of the resets of etcd's membership.

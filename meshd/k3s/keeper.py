@@ -1,6 +1,6 @@
 """`Keeper`: keeps a copy of the k3s that works, which is started until another one has its turn.
 
-Invariants: the copy bears its name only once it is whole; it is removed before another program has
+Invariants: the copy gets its name only once it is whole; it is removed before another program has
 its turn, because from then on the data may be newer than it is. An older meshd knows of no copy,
 and may have had a newer program started beside it: then the copy goes at the next look.
 """
@@ -31,7 +31,7 @@ from meshd.k3s.versions import Versions
 from meshd.k3s_versions import name_of, numbers_of
 
 WORKS_S = 60.0
-"""So long k3s has to be ready before its program counts as one that works."""
+"""How long k3s has to be ready before its program counts as one that works."""
 
 _BLOCK_BYTES = 4 << 20
 _PAUSE_S = 0.1
@@ -59,7 +59,7 @@ class Keeper:
         self._versions = Versions()
         self._works: tuple[int, float] | None = None  # Which process, and since when.
         self._due = trio.Event()
-        self._proven = ""  # Which file is to be kept: whoever installs another one may be faster.
+        self._proven = ""  # Which file to keep: an installer may replace it first.
         self._refused = ""  # What could not be kept: nothing tries that again and again.
 
     async def look(self, order: ClusterOrder, restarts: Restarts, now: float) -> Programs:

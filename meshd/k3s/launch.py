@@ -63,7 +63,7 @@ class Launch:
         incarnation: a k3s running as another one is stopped first; one running as this one is left
             alone, whatever its arguments were when it started.
         needs: paths without which k3s must not be started.
-        keeps: the same, once this incarnation was seen to have them. Whoever holds k3s remembers
+        keeps: the same, once this incarnation was seen to have them. The holder of k3s remembers
             that, because the daemon may be dead when the path appears and when it disappears.
         leased: it may run only as long as the forming lease.
         formed: its cluster is: then a broken gate keeps it from nothing.

@@ -4,7 +4,7 @@
 
 Invariant: the record is written before anything is done, and each step may be done again. So after
 a crash at any line the next call goes on, without a daemon that could be asked. A daemon that
-starts removes the record: from then on the machine is a member again, and has to ask anew.
+starts removes the record: from then on the machine is a member again, and has to ask again.
 """
 
 from __future__ import annotations

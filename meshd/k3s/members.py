@@ -1,4 +1,4 @@
-"""Who etcd's members are, out of what k3s' `/db/info` says."""
+"""etcd's members, from what k3s' `/db/info` says."""
 
 from __future__ import annotations
 

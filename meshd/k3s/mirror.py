@@ -101,7 +101,7 @@ class WatchingClient(Client):
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
-    """Where the API is on this machine, and as whom it is asked."""
+    """Where the API is on this machine, and the credentials for it."""
 
     base: str
     authority: Path

@@ -1,7 +1,7 @@
 """Takes kube-vip out of a cluster that has no virtual address any more.
 
 k3s deletes nothing because its file is gone. Invariant: what the file said stays on the disk until
-nothing is left of it, neither in the cluster nor on this machine's cards.
+nothing is left of it, neither in the cluster nor on this machine's interfaces.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """The address by which the cluster knows this node, and when it becomes another one.
 
 Invariant: it never changes but by a reset of etcd's membership that gave seats other addresses. A
-server then has its seat's; a worker, whom no record names, its machine's at that time, once. On the
-overlay a worker also changes it if another node has the same.
+server then has its seat's; a worker, which no record names, its machine's at that time, once. On
+the overlay a worker also changes it if another node has the same.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ def readdressed(
 def other_servers(order: ClusterOrder, node_ip: str | None) -> list[str]:
     """Return the addresses of servers that the one at `node_ip` can join, best first.
 
-    Never our own, nor the VIP, which may be ours: k3s would find only itself and start anew
+    Never our own, nor the VIP, which may be ours: k3s would find only itself and start afresh
     (k3s pkg/etcd/etcd.go, join).
     """
     assert order.plan is not None

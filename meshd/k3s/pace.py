@@ -13,7 +13,7 @@ from roles import Wait
 FAST_S = 0.3
 WAIT_PART = 0.06  # Of a wait so far until the next look: each costs a starting k3s processor time.
 QUIET = 15
-"""So many times longer is a pause before etcd runs: k3s' log tells when that is so."""
+"""The factor on pauses before etcd runs: k3s' log tells when it does."""
 
 LISTEN_S = 0.3  # How often that log is looked at meanwhile.
 SETTLING_S = 1.0
@@ -22,14 +22,14 @@ BLOCKED_S = 2.0
 CHANGING_S = 60.0  # How long after a change or an order more changes are expected.
 
 REST = 10.0
-"""So many times as long as an answer took is the pause after it."""
+"""The pause after an answer, as a multiple of the time that it took."""
 
 ANSWER_S = 2.0
-"""So long an answer may take on any machine. /db/info without a quorum answers later."""
+"""How long an answer may take on any machine. /db/info without a quorum answers later."""
 
 ANSWER_MAX_S = 10.0
 _LATE = 10.0
-"""An answer that takes so many times as long as the others is late."""
+"""An answer that takes this many times as long as the others is late."""
 
 _WEIGHT = 0.3  # Of the last answer among those before.
 
@@ -56,11 +56,11 @@ class Pace:
         self.is_late = True
 
     def limit_s(self, least_s: float = ANSWER_S) -> float:
-        """Return how long to wait for an answer: at least so long."""
+        """Return how long to wait for an answer: at least this long."""
         return max(least_s, min(_LATE * self.usual_s, ANSWER_MAX_S))
 
     def rest_s(self, least_s: float) -> float:
-        """Return how long to leave it alone after a question: at least so long."""
+        """Return how long to leave it alone after a question: at least this long."""
         return max(least_s, min(REST * self.usual_s, SLOW_S))
 
 
@@ -92,7 +92,7 @@ def is_calm(
     unchanged_s: float,
     pace: Pace,
 ) -> bool:
-    """Whether all is well, and has been for so long that a glance now and then will do.
+    """Whether all is well, and has been long enough that a glance now and then will do.
 
     The arguments are those of `pause_s`.
     """

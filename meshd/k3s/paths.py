@@ -59,7 +59,7 @@ class K3sPaths:
         """Whether an agent was let in here, as far as the disk tells."""
         try:
             return self.agent_certificate.exists()
-        except OSError:  # Of the disk: whoever needs it says so.
+        except OSError:  # Of the disk: the code that needs it says so.
             return True
 
     @property

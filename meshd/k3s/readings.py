@@ -49,7 +49,7 @@ class Seen:
 
     Args:
         node_name: of this machine's Kubernetes Node.
-        order: what is ordered; until formed a server is of use once it can be joined.
+        order: what is ordered; until formed a server counts once it can be joined.
         held: k3s, as its holder sees it.
         server: what a server said; None on a worker, or if k3s does not run.
         worker: why a worker is not ready, None if it is; of no meaning on a server.

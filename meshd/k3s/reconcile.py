@@ -3,7 +3,7 @@
 `reconcile` goes by the order, by one look at the machine, and by the time. Each rule below reads
 like a script: it yields the steps that lead to what is ordered, and an obstacle where something has
 to be waited for. Invariant: every step leaves a trace on the disk or with k3s' holder, and no rule
-goes by anything else; so whoever looks after a crash goes on where the last one stopped.
+goes by anything else; so the first look after a crash continues where the last one stopped.
 """
 
 from __future__ import annotations
@@ -143,7 +143,7 @@ def is_superseded(order: ClusterOrder, here: Here, now: float) -> bool:
 
 
 def _serves(here: Here, now: float) -> bool:
-    """Whether etcd may need the member here. Who gave its seat up may have joined again."""
+    """Whether etcd may need the member here. One that gave up its seat may have joined again."""
     if here.disk.is_removed:
         return False
     return here.held.pid is not None and now - here.answered_at < SERVING_S

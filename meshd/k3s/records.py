@@ -87,7 +87,7 @@ class Disk:
     def has_unknown_agent(self) -> bool:
         """Whether the agent's files may be of another cluster than the server's.
 
-        On a server k3s makes them anew, without a mark, when somebody deleted them.
+        On a server k3s makes them again, without a mark, when somebody deleted them.
         """
         return self.has_agent_files and self.server_mark is None
 
@@ -210,7 +210,7 @@ class Here:
         aside: clusters whose data were set aside.
         reset: the reset of etcd's membership under way here.
         damage: why it cannot be told whether there is one, as a sentence.
-        hears_until: so long a reset that was cut short listens before it goes on.
+        hears_until: until then an interrupted reset listens before it continues.
         attempt_ends_at: when the attempt that runs is given up; None: nothing is prepared for it.
         stage: of the cloud-config, whose commands come before k3s.
         no_tokens: why the cluster's tokens are not known.

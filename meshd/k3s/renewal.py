@@ -28,7 +28,7 @@ _ADOPTED = "adopted.json"
 _TAKEN_OVER = ("settings", "version", "binary", "read")
 
 TURN_S = 60.0
-"""What keeps k3s from being started anew may go only when another server is away."""
+"""What keeps k3s from being restarted may go only when another server is away."""
 
 
 class Renewal:
@@ -36,7 +36,7 @@ class Renewal:
 
     `folder` is that of k3s' holder. `runs` is the digest of the settings of the k3s that runs, as
     far as it is known. `urgent`: its certificates are about to end. `is_over`: they have expired,
-    so it does not work: it needs no turn to start anew. `takes_up`: another k3s is to run then.
+    so it does not work: it needs no turn to restart. `takes_up`: another k3s is to run then.
     `finding`: why what is installed is not taken up. `done`: how often k3s was restarted, and why
     the last time.
     """

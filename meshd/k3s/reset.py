@@ -5,7 +5,7 @@
     reset     the new epoch is on the mark; its record is published, and k3s starts as ever
     undoing   the reset failed: the copy takes the place of what is left
 
-Invariants: the wish is on disk before anything is touched, and whoever starts afterwards goes on
+Invariants: the request is on disk before anything is touched, and the next daemon continues
 with it; the copy is complete before k3s changes the database; from `asked` until the end nothing
 but this starts k3s; what is not known to have succeeded is done again, or undone.
 """
@@ -27,9 +27,9 @@ from roles import Wait
 
 ATTEMPTS_MAX = 3
 HEARING_S = 20.0
-"""So long one that goes on after a restart waits to hear of a server that is back. A guess."""
+"""How long one that continues after a restart waits to hear of a server that is back. A guess."""
 ATTEMPT_S = 600.0
-"""So long one attempt may take; k3s takes under a minute, and more on a slow disk. A guess."""
+"""How long one attempt may take; k3s takes under a minute, and more on a slow disk. A guess."""
 SUCCESS = "Managed etcd cluster membership has been reset"
 """What k3s says at the end (v1.34.1). The flag that it leaves on disk comes before the work."""
 
@@ -66,7 +66,7 @@ def against(reset: Reset, order: ClusterOrder) -> str | None:
     first = order.rival or ("another node" if order.epoch != reset.base else None)
     if first is not None:
         return f"{first} resets the membership"
-    if order.serving and not reset.rivals:  # Who chooses between resets may while they serve.
+    if order.serving and not reset.rivals:  # Choosing between resets is allowed then.
         return f"the API server of {' and '.join(order.serving)} answers again"
     back = [seat for seat in (*reset.dead, *reset.rivals) if seat.node in order.heard]
     names = ", ".join(dict.fromkeys(seat.node_name for seat in back))

@@ -11,22 +11,22 @@ from meshd.k3s.known_errors import is_answer, quoted
 from meshd.k3s.records import Held
 
 ENDS_MIN = 3
-"""So many ends without having been ready between are no accident."""
+"""This many exits, without being ready in between, are no accident."""
 
 RUNS_S = 30.0
-"""A k3s that runs for so long does not end for the reason it did before. A guess."""
+"""A k3s that runs this long does not end for the reason it did before. A guess."""
 
 SILENT_S = 120.0
-"""A guess: a healthy k3s is ready sooner on all but the slowest cards. Only words depend on it."""
+"""A guess: a healthy k3s is ready sooner, except on very slow disks. Only words depend on it."""
 
 WORDS_KEPT_S = 60.0
 
 NODELESS_S = 5.0
-"""So long a k3s that was ready may have no Node before somebody must have deleted it: k3s makes it
+"""How long a k3s that was ready may have no Node before somebody must have deleted it: k3s makes it
 again only when it starts."""
 
 NODELESS_UNSEEN_S = 120.0
-"""The same for one that was started in an earlier life of meshd. A guess: none takes so long to
+"""The same for one that was started in an earlier life of meshd. A guess: none takes this long to
 make its first."""
 
 
@@ -70,7 +70,7 @@ class Restarts:
             self._nodeless_since = None if exists else since
 
     def lost_node(self, now: float) -> int | None:
-        """Return the k3s that is to be started anew because somebody deleted its Node."""
+        """Return the k3s that must be restarted because somebody deleted its Node."""
         if self._nodeless_since is None or not (self.was_well or self._pid == self._found):
             return None
         patience_s = NODELESS_S if self.was_well else NODELESS_UNSEEN_S

@@ -1,4 +1,4 @@
-"""`Sealer`: seals the cluster's secrets for those who are to have them."""
+"""`Sealer`: seals the cluster's secrets for the nodes that should have them."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
 """The seats as the cluster itself has them: read, and changed one step at a time, over its own API.
 
 Invariant: nothing is done that rests on an older look. A swap names the version that it was decided
-on, and a member is taken out only while that version still stands; whoever was frozen meanwhile is
-refused. etcd itself lets no member go that its majority needs.
+on, and a member is taken out only while that version still stands; a controller that was frozen
+meanwhile is refused. etcd itself lets no member go that its majority needs.
 """
 
 from __future__ import annotations
@@ -174,7 +174,7 @@ class SeatsApi:
         """Take a member out of etcd, unless the look that this rests on is no longer the last."""
         stay = [one for one in self._members if one.id != step.member.id]
         if len(stay) == 1:
-            # Who leads is the first to know that the other has left. If the last member did not
+            # The leader is the first to know that the other has left. If the last member did not
             # when its power failed, it would ask one that has ended for its vote, and for ever.
             await lead(self._paths.tls, stay[0].id, after=step.member.address)
             if not await lead(self._paths.tls, stay[0].id):  # It does already.
@@ -195,7 +195,7 @@ class SeatsApi:
         return status == _OK
 
     async def admit(self, belonging: Belonging, nodes: Collection[str]) -> bool:
-        """Have Kubernetes keep to who belongs; return whether that is done.
+        """Have Kubernetes admit only the members; return whether that is done.
 
         Args:
             belonging: whose Nodes may be.

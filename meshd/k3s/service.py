@@ -1,4 +1,4 @@
-"""Who holds k3s on this machine, as the daemon sees it: meshd's own supervisor.
+"""What holds k3s on this machine, as the daemon sees it: meshd's own supervisor.
 
 Where meshd is installed as a service, so is the supervisor, and the service manager starts it. In
 laboratories and containers the daemon does.

@@ -38,7 +38,7 @@ ROOM_MIN_BYTES = 64 << 20
 _USERS = (
     "images",  # To be imported.
     "pod-manifests",
-    "etc/kubelet.conf.d",  # k3s writes its own file there anew.
+    "etc/kubelet.conf.d",  # k3s writes its own file there again.
     "etc/containerd/config.toml.tmpl",
     "etc/containerd/config.toml.d",
     "etc/containerd/config-v3.toml.tmpl",
@@ -133,7 +133,7 @@ def set_database_aside(paths: K3sPaths, name: str) -> None:
 
 
 def copy_database(paths: K3sPaths, name: str) -> None:
-    """Copy etcd's database aside, durably. The copy bears its name only once it is whole.
+    """Copy etcd's database aside, durably. The copy gets its name only once it is whole.
 
     Raises:
         OSError: there is no room, or the disk refuses.

@@ -24,7 +24,7 @@ from meshd.host.files import make_folder, write_whole
 from meshd.host.unconfined import end_shell, new_name, open_shell
 
 OUTPUT_BYTES_MAX = 32 << 10
-"""Of each command's output so much is logged: its end."""
+"""How much of each command's output is logged: its end."""
 
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64", "armv7l": "arm", "i686": "386"}  # As Go's.
 _MANAGERS = {"systemd": "systemctl", "openrc": "openrc"}
@@ -142,7 +142,7 @@ async def _run(
     Its output goes to a file, not a pipe: what it leaves running may go on writing.
 
     Raises:
-        OSError: it cannot be run, for want of memory, processes or a place for its output.
+        OSError: it cannot be run, for lack of memory, processes or a place for its output.
     """
     with tempfile.TemporaryFile() as output:
         name = new_name()

@@ -40,10 +40,10 @@ ATTEMPTS_MAX = 3
 """A guess. Commands that switch the machine off would else do so at every start."""
 
 BEFORE_S = 120.0
-"""So long a stage may take that k3s waits for; a plan waits 180 s for a seat (genesis.md)."""
+"""Limit for a stage that k3s waits for; a plan waits 180 s for a seat (genesis.md)."""
 
 AFTER_S = 600.0
-"""So long any other may take. A guess: pulling an image over a slow line."""
+"""Limit for any other. A guess: pulling an image over a slow line."""
 
 _ROLES = {
     "initialiser": ("master", "master/clusterinit"),

@@ -133,7 +133,7 @@ def read_first_start(state_dir: Path, cluster_id: str) -> FirstStart:
         content = _first_start_file(state_dir, cluster_id).read_bytes()
     except FileNotFoundError:
         return "never"
-    return "prepared" if content == _PREPARED else "begun"  # Damaged: nothing is started anew.
+    return "prepared" if content == _PREPARED else "begun"  # Damaged: nothing is started afresh.
 
 
 def write_first_start(

@@ -32,7 +32,7 @@ from roles.repair_view import (
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 
 EVERY_S = 5.0
-"""Between two looks; twice that while nothing changes. The Lease bears one that fails."""
+"""Between two looks; twice that while nothing changes. The Lease survives one that fails."""
 
 _UNREAD: tuple[Instant, Listed | None] = Instant(float("-inf")), None
 
@@ -40,7 +40,7 @@ _UNREAD: tuple[Instant, Listed | None] = Instant(float("-inf")), None
 class Tending:
     """A task of its own: a dead server, which answers late or never, holds up nothing else.
 
-    `restart` starts k3s anew.
+    `restart` restarts k3s.
     """
 
     def __init__(
@@ -99,7 +99,7 @@ class Tending:
             return await api.written() if api is not None else None
 
     async def swap(self, step: Swap) -> bool:
-        """Write that anew, unless somebody else wrote since; return whether that was done."""
+        """Write that again, unless somebody else wrote since; return whether that was done."""
         async with self._asked() as api:
             return api is not None and await api.swap(step)
 

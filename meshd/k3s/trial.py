@@ -1,4 +1,4 @@
-"""Whether k3s on a server bears what it was given last; else it gets back what it had before.
+"""Whether k3s on a server works with what it was given last; if not, it gets back what it had.
 
 Only settings that never worked are on trial. Time counts while k3s could work: enough other servers
 are there. So a power cut, after which all come back in their own time, speaks against no setting.
@@ -18,11 +18,11 @@ from meshd.k3s.records import Held
 from meshd.k3s.restarts import ENDS_MIN
 
 WORKS_S = 60.0
-"""So long k3s has to be ready for its settings to count as good. Right after a start a Node still
+"""How long k3s has to be ready for its settings to count as good. Right after a start a Node still
 looks ready whose kubelet ends at once."""
 
 HANGS_S = 600.0
-"""So long k3s may run without being ready. A guess: on a machine with ten times too much to do it
+"""How long k3s may run without being ready. A guess: on a machine with ten times too much to do it
 needed two minutes."""
 
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()

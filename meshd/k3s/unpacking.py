@@ -2,7 +2,7 @@
 
 At its first use a release of k3s writes its programs into its data folder, which takes seconds. It
 does not wait for the disk, and takes what it finds there for whole. Invariant: what a power cut may
-have cut short is unpacked anew before k3s can start.
+have cut short is unpacked again before k3s can start.
 """
 
 from __future__ import annotations

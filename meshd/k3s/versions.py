@@ -11,10 +11,10 @@ import trio
 from meshd.holder.processes import installed
 
 PATIENCE_S = 60.0
-"""So long a program may take to say it: a slow card that is busy reads k3s for half a minute."""
+"""How long a program may take to say it: a slow, busy SD card reads k3s for half a minute."""
 
 AGAIN_S = 30.0
-"""So long after it did not say it, it is asked again."""
+"""How long after a failure to say it the program is asked again."""
 
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 

@@ -24,7 +24,7 @@ PROBE_TIMEOUT_MAX_S = 4.0
 """For a server that has accepted the connection, and was late before."""
 
 MOVE_S = 15.0
-"""So long the address may be silent: it moves then. Real moves took 5 to 14 s."""
+"""How long the address may be silent while it moves. Real moves took 5 to 14 s."""
 
 FIRST_S = 25.0
 """The same before it has answered once: kube-vip is being started, which took up to 26 s."""

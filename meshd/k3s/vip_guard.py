@@ -137,7 +137,7 @@ async def remove_address(address: str) -> list[str]:
 def stop_kube_vip() -> int:
     """Ask kube-vip in this machine's network to end and give up its Lease; return how many.
 
-    Only of use while k3s is down: its kubelet would start it again.
+    Only useful while k3s is down: its kubelet would start it again.
     """
     stopped = 0
     for pid, name in processes.programs(("kube-vip",)):

@@ -1,4 +1,4 @@
-"""Whom to dial, where and when: addresses and back-off of every peer heard of. No I/O, no clock.
+"""Where and when to dial: addresses and back-off of every peer heard of. No I/O, no clock.
 
 A peer is named by its node id, or, if only an address is known (a seed without `/p2p/…`), by
 that address.
@@ -28,10 +28,10 @@ PEERS_MAX = 4096
 GIVES_WAY_MAX = 3
 HEARSAY_MAX = 64
 HEARSAY_S = 10.0
-"""Any member can make up beacons. Who is linked to nobody sends one every 2 s, and who hears it
-answers at once: so the newest ones are enough to find the others."""
+"""Any member can make up beacons. A node without links sends one every 2 s, and a node that
+hears it answers at once: so the newest ones are enough to find the others."""
 FAILING = 2
-"""So many dials failed in a row: others take the peer's place among the neighbours."""
+"""After this many failed dials in a row, others take the peer's place among the neighbours."""
 
 
 @dataclass(slots=True, kw_only=True)
@@ -51,7 +51,7 @@ class BookEntry:
     gave_way: int = 0  # How often it was put off since the last dial.
     heard_at: float = float("-inf")  # Its newest beacon.
     was_linked: bool = False
-    rests: bool = False  # It says that this node's token is none any more.
+    rests: bool = False  # It says that this node's token is no longer valid.
 
     @property
     def can_be_tried(self) -> bool:
@@ -162,7 +162,7 @@ class AddressBook:
             self._entries[peer] = entry  # The newest comes last.
 
     def peers(self, now: float) -> list[NodeId]:
-        """Return whom to choose neighbours from, sorted: of mere hearsay the newest few."""
+        """Return the candidates for neighbours, sorted: of mere hearsay only the newest few."""
         found = {one.node for one in self._entries.values() if one.node and not one.is_hearsay}
         hearsay = [one for one in self._entries.values() if one.is_hearsay]
         newest = [one.node for one in hearsay[-HEARSAY_MAX:] if now - one.heard_at <= HEARSAY_S]
@@ -190,7 +190,7 @@ class AddressBook:
     def contacts(self, dialled: Callable[[NodeId], bool | None]) -> tuple[Contact, ...]:
         """Return what is known about reaching each peer, by name; unnamed seeds come first.
 
-        `dialled` says who opened the connection to a peer, if there is one.
+        `dialled` says which end opened the connection to a peer, if there is one.
         """
         return tuple(
             Contact(
@@ -270,7 +270,7 @@ class AddressBook:
         *,
         rests: bool = False,
     ) -> None:
-        """A dial failed: wait 1 s, twice as long each time, at most 30 s; so long if it `rests`."""
+        """A dial failed: wait 1 s, twice as long each time, at most 30 s; 30 s if it `rests`."""
         entry = self._entries.get(key)
         if entry is None:
             return

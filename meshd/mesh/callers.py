@@ -1,8 +1,9 @@
-"""Who says by beacon that he is on this LAN, by the machine that it came from. No I/O, no clock.
+"""The nodes whose beacons place them on this LAN, by the sending machine. No I/O, no clock.
 
 Invariant: nobody is dialled because of a beacon alone. The machine that it came from is asked first
 whether it hears this one. Question and answer are those of `sizes`: any node of the network gives
-it, so several may share a machine and its port. Who made a source up gets no answer from there.
+it, so several may share a machine and its port. A sender that made up a source gets no answer from
+there.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ SILENT_FROM_S = 8.0
 MACHINES_MAX = 1024
 CALLERS_MAX = 4
 """Nodes on one machine that are not linked yet. More than one are only found where meshd is
-tested, and he who makes some up is to fill nobody's address book."""
+tested, and a sender that makes some up must not fill any address book."""
 HEARD_LATELY_S = 35.0  # The slowest beacons come every 30 s.
 HEARD_FOR_S = 10.0
 """A machine that is only just heard is being dialled."""
@@ -106,12 +107,12 @@ class Callers:
         return [caller.beacon for caller in machine.callers.values()]
 
     def _number(self, host: str, now: float) -> int:
-        """Return the number of the questions to a machine, which only who gets them knows."""
+        """Return the number of the questions to a machine, which only their receiver knows."""
         asked = f"{host} {now // ANSWERS_FOR_S}".encode()
         return int.from_bytes(blake2b(asked, key=self._secret, digest_size=8).digest())
 
     def strangers(self, now: float) -> Iterator[tuple[NodeId, TcpAddress, bool]]:
-        """Yield who is heard for a while, where, and whether that machine answered lately."""
+        """Yield each node heard for a while, where, and whether its machine answered lately."""
         for host, machine in self._machines.items():
             answers = machine.pause < SILENT_FROM_S
             for node, caller in machine.callers.items():

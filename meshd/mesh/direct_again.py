@@ -17,7 +17,7 @@ class DirectAgain:
         self._next: dict[NodeId, tuple[float, float]] = {}  # When, and the pause after that.
 
     def due(self, relayed: Iterable[NodeId], now: float) -> list[NodeId]:
-        """Return whom of `relayed` to dial now; one that is new here has its first pause."""
+        """Return which of `relayed` to dial now; one that is new here has its first pause."""
         return [
             peer
             for peer in relayed
@@ -38,6 +38,6 @@ class DirectAgain:
         self._next.pop(peer, None)
 
     def hasten(self, now: float, peer: NodeId | None = None) -> None:
-        """Addresses changed, of one peer or of this node: dial at once, and begin anew."""
+        """Addresses changed, of one peer or of this node: dial at once, and start over."""
         for each in [peer] if peer is not None else list(self._next):
             self._next[each] = now, FIRST_S

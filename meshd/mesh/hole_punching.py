@@ -5,8 +5,8 @@ other one's arrives, each takes it for an answer, and TCP makes one connection o
 section 3.5, simultaneous open). That needs boxes that keep ports, or firewalls without translation.
 
     asks, 18 bytes       where it is seen from outside, with the port that it dials from now
-    answers, 18 bytes    likewise; port 0: its ports are changed, so there is no use
-    says when, 1 byte    dial now; who asked does so half a round trip later
+    answers, 18 bytes    likewise; port 0: its ports are changed, so it cannot work
+    says when, 1 byte    dial now; the asker does so half a round trip later
 
 Invariant: two nodes make one connection at a time, also if both ask at once. Of two, each end could
 keep the other one.
@@ -69,7 +69,7 @@ class HolePunching:
         self._take = take
         self._allowed = allowed
         self._may_dial = may_dial
-        self._busy: Counter[NodeId] = Counter()  # With whom a connection is being made.
+        self._busy: Counter[NodeId] = Counter()  # Peers with which a connection is being made.
 
     async def ask(self, peer: NodeId) -> None:
         """Reach a peer behind relays directly, if that can be."""

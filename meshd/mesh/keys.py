@@ -27,7 +27,7 @@ Side = Literal["dialer", "listener"]
 class NetworkKeys:
     """The keys of one epoch of a token; never shown."""
 
-    proof: bytes  # 32 bytes; who holds it belongs to the network.
+    proof: bytes  # 32 bytes; its holder belongs to the network.
     beacon: bytes  # 32 bytes; reads and writes LAN beacons.
     limits: Limits | None = None  # From which `proof` follows, too.
 

@@ -4,7 +4,7 @@ Each node says where it is, every 2 s while things change, slowing down to every
 machine is asked whether it hears this one (`callers`). If so the stranger is dialled, and told
 where this node is, to its address alone. In a large network only the few nodes that want a link
 with the stranger do that, and those that its beacon calls. When interfaces or addresses change, all
-sockets are opened anew, which joins the groups again.
+sockets are reopened, which joins the groups again.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ GROUP_IPV6 = "ff12::6d65:7368"  # Transient, link-local scope (RFC 4291, section
 FAST_INTERVAL_S = 2.0
 SLOW_INTERVAL_S = 30.0
 FAST_BEACONS = 2
-"""So many come quickly after a change; then each pause is twice the one before."""
+"""This many come quickly after a change; then each pause is twice the one before."""
 ANSWER_INTERVAL_S = 1.0
 ANSWERED_MAX = 1024
 CALL_AGAIN_S = 10.0
@@ -90,7 +90,7 @@ class LanBeacon:
         """With ports of their own: what comes to the common one reaches one node of a machine."""
         self._bell = trio.Event()
         self._deaf: dict[socket.AddressFamily, str] = {}
-        self._mtus: dict[str, int] = {}  # Towards whom, until the interfaces change.
+        self._mtus: dict[str, int] = {}  # Towards which hosts, until the interfaces change.
 
     @property
     def trouble(self) -> str | None:
@@ -105,7 +105,7 @@ class LanBeacon:
             yield Finding(code="MESH-3103", severity="warning", text=message)
 
     def strangers(self) -> dict[NodeId, tuple[TcpAddress, ...]]:
-        """Return who is heard for a while, and not linked, with the places to dial."""
+        """Return the nodes heard for a while, and not linked, with the places to dial."""
         found: dict[NodeId, tuple[TcpAddress, ...]] = {}
         for node, place, answers in self._callers.strangers(trio.current_time()):
             if answers and not self._linked(node):
@@ -113,7 +113,7 @@ class LanBeacon:
         return found
 
     def silent(self) -> Iterator[tuple[NodeId, str]]:
-        """Yield who of this LAN is heard, and does not hear this node, with its IP address."""
+        """Yield each node of this LAN that is heard but does not hear this one, with its IP."""
         for node, place, answers in self._callers.strangers(trio.current_time()):
             if not (answers or self._linked(node)) and self._addresses.share_subnet(place):
                 yield node, place.host
@@ -259,7 +259,7 @@ class LanBeacon:
     ) -> None:
         """Say where this node is, to one address.
 
-        With an old token also to those who may not come in: they dial, and are told why. Else some
+        With an old token also to nodes that may not come in: they dial, and are told why. Else some
         machines of an old image would hear nobody but each other, and form a cluster of their own.
         """
         now = trio.current_time()
@@ -340,7 +340,7 @@ def _join(sock: trio.socket.SocketType, index: int) -> None:
 def _source_on(interface: Interface, published: Sequence[str]) -> bytes:
     """Return the IPv4 address there at which this node is dialled; zeros if it has none.
 
-    A card may have others, on which nobody listens, and the kernel would choose any.
+    An interface may have others, on which nothing listens, and the kernel would choose any.
     """
     own = [address.ip for address in interface.addresses if address.version == 4]
     named = [ip for ip in own if any(text.startswith(f"/ip4/{ip}/") for text in published)]

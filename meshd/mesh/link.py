@@ -88,7 +88,7 @@ class Link:
     """A connection that passed the token handshake, with both its streams open.
 
     Args:
-        carrier: the connection, which knows who is at the other end.
+        carrier: the connection, which knows the node at the other end.
         dialled: whether this end dialled it.
         streams: one per channel.
         read_moment: the time, for what wall clocks show.
@@ -156,7 +156,7 @@ class Link:
 
         Args:
             reason: for `Disconnected`.
-            farewell: what to tell the peer; nothing if the connection is of no use any more.
+            farewell: what to tell the peer; nothing if the connection no longer works.
         """
         if not self._scope.cancel_called:
             self.reason = reason

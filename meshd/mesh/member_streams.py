@@ -14,14 +14,14 @@ from meshd.mesh.libp2p.host import Connection
 from meshd.mesh.wire import MemberStream
 
 StreamHandler = Callable[[NodeId, MemberStream], Awaitable[None]]
-"""Takes who opened a stream, and the stream, which is reset once this returns.
+"""Takes the node that opened a stream, and the stream, which is reset once this returns.
 
 It is cancelled when the link ends. EOFError and TooSlowError may leave it: the other end is gone.
 """
 
 
 class MemberStreams:
-    """Who takes the streams that other members open."""
+    """What takes the streams that other members open."""
 
     def __init__(self) -> None:
         self._handlers: dict[str, StreamHandler] = {}
@@ -64,7 +64,7 @@ async def _take(
         with scope:
             await handler(peer, stream)
     except* (EOFError, trio.TooSlowError):
-        pass  # As told to whoever offers a protocol.
+        pass  # As told to the part that offers a protocol.
     finally:
         scopes.discard(scope)
         await stream.reset()

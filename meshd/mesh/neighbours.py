@@ -1,9 +1,9 @@
 """Which peers a node keeps links to. Up to 7: all of them. Beyond: its neighbours on several rings.
 
 Each ring has all nodes in an order of its own that everybody computes alike, so two nodes that know
-the same peers choose one another and nobody has to ask. One ring connects whoever can be reached;
-three together are a random graph of constant degree, through which a message crosses a thousand
-nodes in few hops and which stays together when many nodes are lost at once (Law and Siu,
+the same peers choose one another and nobody has to ask. One ring connects all nodes that can be
+reached; three together are a random graph of constant degree, through which a message crosses a
+thousand nodes in few hops and which stays together when many nodes are lost at once (Law and Siu,
 Distributed Construction of Random Expander Networks, 2003; Suresh et al., Stable and Consistent
 Membership at Scale with Rapid, 2018, section 4.1).
 """
@@ -34,7 +34,7 @@ NEVER = float("inf")
 
 
 def neighbours_of(own: NodeId, peers: Collection[NodeId]) -> AbstractSet[NodeId]:
-    """Return whom of `peers` this node should be linked to; 6 or 7 if there are more than 7."""
+    """Return which of `peers` this node should link to; 6 or 7 if there are more than 7."""
     return _neighbours_of(own, frozenset(peers) - {own})
 
 
@@ -61,7 +61,7 @@ def _beside(own: NodeId, others: Collection[NodeId]) -> set[NodeId]:
 def wanted_peers(
     own: NodeId, *, known: Collection[NodeId], failing: AbstractSet[NodeId]
 ) -> list[NodeId]:
-    """Return whom to be linked to, sorted; the book spaces out the tries.
+    """Return the peers to link to, sorted; the book spaces out the tries.
 
     Args:
         own: this node.
@@ -75,7 +75,7 @@ def wanted_peers(
 
 
 class NeighbourChoice:
-    """Whom a node wants to be linked to, while others are still being heard of.
+    """The peers that a node wants to link to, while others are still being heard of.
 
     Where a rack is switched on, each machine that is heard makes others the right neighbours. So
     a node has two links at first, and chooses its neighbours once news has gathered.
@@ -99,7 +99,7 @@ class NeighbourChoice:
     def wanted(
         self, *, known: Collection[NodeId], failing: AbstractSet[NodeId], met: int, now: float
     ) -> list[NodeId]:
-        """Return whom to dial now, as `wanted_peers` does; ask again at `deadline`.
+        """Return the peers to dial now, as `wanted_peers` does; ask again at `deadline`.
 
         Args:
             known: all peers heard of.

@@ -40,16 +40,16 @@ Log = Callable[[str, str], None]
 Streams = dict[Channel, ByteStream]
 
 PROVEN_MAX = 4096
-"""Whose proofs are remembered: more than there are links. Who is forgotten proves itself anew."""
+"""Whose proofs are remembered: more than there are links. A forgotten peer proves itself again."""
 
 
 class Proving:
-    """The token handshake as the mesh uses it, and whom it turned away.
+    """The token handshake as the mesh uses it, and the peers that it turned away.
 
     Args:
         own: this node.
-        keys: of the network, and whom they let in.
-        links: know who is banned.
+        keys: of the network, and which nodes they let in.
+        links: know which peers are banned.
         member_streams: what a member may ask for.
         log: is told of each new refusal.
     """
@@ -80,7 +80,7 @@ class Proving:
         return self._keys.admits(peer, self._proven.get(peer))
 
     def come_in(self) -> None:
-        """Note that this node is no guest any longer: whom it dialled so far had the newest key."""
+        """Note that this node is no longer a guest: the peers it dialled had the newest key."""
         self._proven = dict.fromkeys(self._proven, self._keys[0])
 
     def _note(self, peer: NodeId, used: NetworkKeys) -> None:

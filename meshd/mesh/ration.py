@@ -1,6 +1,6 @@
 """How often this node dials where nobody of its network ever answered: somebody else may be there.
 
-Any member can publish addresses that are not his.
+Any member can publish addresses that are not its own.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ AT_ONCE = 10
 """The rest follows evenly, so that no minute has more than `PER_MINUTE`."""
 PAUSE_S = 60 / (PER_MINUTE - AT_ONCE)
 KEPT = 4
-"""So many are left to peers behind NAT: both ends dial at one moment, and neither can wait."""
+"""This many are left to peers behind NAT: both ends dial at one moment, and neither can wait."""
 ANSWERED_MAX = 4096
 
 

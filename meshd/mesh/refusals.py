@@ -1,4 +1,4 @@
-"""Who was not let in, and why: counted, so that `meshd status` can say so."""
+"""Which peers were not let in, and why: counted, so that `meshd status` can say so."""
 
 from __future__ import annotations
 

@@ -26,7 +26,7 @@ NEXT_WAY_AFTER_S = 1.0
 """A way that did not answer by then has the next one tried beside it."""
 
 ROUND_TRIPS = 12
-"""So many a connection needs until it is a link: Noise, Yamux, the token, two streams."""
+"""How many a connection needs until it is a link: Noise, Yamux, the token, two streams."""
 
 DIALS_MAX = 8
 

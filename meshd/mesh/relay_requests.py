@@ -1,12 +1,12 @@
 """What members say to one another to pass a connection on: `/meshd/relay/1`. No libp2p here.
 
-    request  u16 length, msgpack [came, way]: through whom it came, its origin first, without who
-             sends it now; who is still to pass it on, and last whom it is for
+    request  u16 length, msgpack [came, way]: the nodes it came through, its origin first, without
+             the present sender; the relays still to come, and last its target
     answer   u16 length, msgpack [code, node, text]
     then     bytes both ways until either end closes
 
-The invariant: everybody on the way puts the name of whom it has the request from into `came`, so
-nobody can leave itself out, and the first relay writes who the origin is.
+The invariant: each node on the way adds the node that it got the request from to `came`, so
+none can leave itself out, and the first relay names the origin.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ class RelayRefused(Exception):
     def __init__(self, code: Code, node: NodeId, text: str) -> None:
         super().__init__(text)
         self.code = code
-        self.node = node  # Who refused.
+        self.node = node  # The node that refused.
         self.text = text
 
 
@@ -68,7 +68,7 @@ class RelayAnswer(msgspec.Struct, frozen=True, array_like=True):
 
 
 def find_fault(path: tuple[NodeId, ...]) -> str | None:
-    """Return what is wrong with a way, from its origin to whom it is for; None if nothing is."""
+    """Return what is wrong with a way, from its origin to its target; None if nothing is."""
     relays = len(path) - 2
     if relays < 1:
         return "there is no machine to relay it"

@@ -1,9 +1,9 @@
 """How large packets may be on the way to a machine: what is asked, and the search. No I/O here.
 
-Where cards are set to larger packets than a switch passes, or where a tunnel is narrower and
+Where interfaces are set to larger packets than a switch passes, or where a tunnel is narrower and
 somebody drops the ICMP messages that say so, short packets arrive and long ones vanish. A question
 is a UDP packet of the size in doubt; its answer is short, and says how large the packets are that
-the other card takes.
+the other interface takes.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ SMALL = 1280
 LARGE = 9216  # The largest frames that switches know.
 ETHERNET = 1500
 VLAN_TAG = 4
-"""Where 1500 bytes pass, a frame without a tag may have so many more; nobody should rely on it."""
+"""Where 1500 bytes pass, a frame without a tag may have this many more; do not rely on it."""
 
 MAGIC = b"msz\x01"
 _QUESTION, _ANSWER = 0, 1
@@ -39,7 +39,7 @@ def question(number: int, size: int, keys: NetworkKeys, *, version: int) -> byte
 def answer(
     datagram: bytes, keys: Iterable[NetworkKeys], read_mtu: Callable[[], int]
 ) -> bytes | None:
-    """Return the answer to a question of this network, with what the card here takes."""
+    """Return the answer to a question of this network, with what this interface takes."""
     for epoch in keys:
         if (asked := _opened(datagram, epoch)) is not None and asked[0] == _QUESTION:
             return _sealed(_ANSWER, asked[1], read_mtu(), epoch)
@@ -47,7 +47,7 @@ def answer(
 
 
 def answered(datagram: bytes, number: int, keys: NetworkKeys) -> int | None:
-    """Return the size that the other card takes, if this answers question `number`."""
+    """Return the size that the other interface takes, if this answers question `number`."""
     said = _opened(datagram, keys)
     return said[2] if said is not None and said[:2] == (_ANSWER, number) else None
 
@@ -98,12 +98,12 @@ class Search:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Narrow:
-    """A way on which longer packets than `passes` are lost, though both cards take them.
+    """A way on which longer packets than `passes` are lost, though both interfaces take them.
 
     Args:
         host: IP address of the machine at its other end.
         card: this machine's, towards it.
-        mtu: what that card is set to.
+        mtu: what that interface is set to.
         heeded: everything that this machine sends there keeps to the size meanwhile.
     """
 
@@ -115,7 +115,7 @@ class Narrow:
 
 
 def narrow_items(found: Iterable[Narrow]) -> tuple[Finding, ...]:
-    """Say it once for each card and size."""
+    """Say it once for each interface and size."""
     alike: dict[tuple[str, int, int, bool], list[str]] = {}
     for way in found:
         alike.setdefault((way.card, way.mtu, way.passes, way.heeded), []).append(way.host)

@@ -1,7 +1,7 @@
 """Looks how large packets may be on the way to each linked machine, and has this one heed it.
 
-A way is looked at when a link opens: one question of 1280 bytes and one of the cards' full size.
-Only if that is lost the largest that passes is searched for, and looked for again every 60 s.
+A way is looked at when a link opens: one question of 1280 bytes and one of the interfaces' full
+size. Only if that is lost the largest that passes is searched for, and looked for again every 60 s.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ TRIES = 4
 TRY_S = 0.3  # A guess; with the last one's time a way may take 1 s there and back.
 LAST_TRY_S = 1.0
 BUSY_S = 12.0
-"""So long a busy machine may take to answer at all: as long as it has for a handshake."""
+"""How long a busy machine may take to answer at all: as long as it has for a handshake."""
 
 # linux/in.h, linux/in6.h; Python has no names for them.
 _IP_MTU_DISCOVER, _IP_MTU, _IPV6_MTU_DISCOVER, _IPV6_MTU = 10, 14, 23, 24
@@ -85,7 +85,7 @@ class Ways:
                 for host in sorted(due):
                     nursery.start_soon(self._look, host)
                 for host in sorted(self._heeded.keys() - linked):
-                    # Its k3s may run on without its meshd, or be behind another card now.
+                    # Its k3s may be running without its meshd, or be behind another interface.
                     nursery.start_soon(self._heed_anew, host)
             is_calm = not self._heeded and not self._narrow
             with trio.move_on_after(float("inf") if is_calm else AGAIN_AFTER_S):
@@ -125,7 +125,7 @@ class Ways:
             return
         self._narrow.pop(host, None)
         if self._heeded.pop(host, None) is not None:
-            with suppress(OSError):  # It went with its card.
+            with suppress(OSError):  # It went with its interface.
                 await routes.forget(host)
 
     async def _largest(self, host: str, mtu: int) -> tuple[int, int] | None:
@@ -166,7 +166,7 @@ class Ways:
             turns = [(content, TRY_S)] * (TRIES - 1) + [(content, LAST_TRY_S)]
             turns += [(short, BUSY_S / TRIES)] * (TRIES if size > SMALL else 0)
             for sent, wait_s in turns:
-                with suppress(OSError):  # The card is smaller now, or an ICMP error came before.
+                with suppress(OSError):  # The MTU is smaller now, or an ICMP error came before.
                     await sock.send(sent)
                 with trio.move_on_after(wait_s):
                     while True:
@@ -184,7 +184,7 @@ class Ways:
 
 
 def _connected(host: str, port: int) -> socket.socket:
-    """Return a UDP socket whose packets are as long as the card allows, and never parted."""
+    """Return a UDP socket whose packets are as long as the interface allows, and never split."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     sock = socket.socket(family, socket.SOCK_DGRAM)
     try:

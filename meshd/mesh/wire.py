@@ -75,7 +75,7 @@ class Carrier(Protocol):
 
     @property
     def peer(self) -> NodeId:
-        """Who is at the other end."""
+        """The node at the other end."""
 
     @property
     def used_at(self) -> float:
@@ -94,7 +94,7 @@ class Carrier(Protocol):
         """This node's end and the other one, as seen from here; None if it is relayed."""
 
     async def open_member_stream(self, protocol: str) -> MemberStream:
-        """Open a stream of a further protocol; whoever asked for it resets it in the end."""
+        """Open a stream of a further protocol; the caller resets it in the end."""
 
     async def aclose(self) -> None:
         """End it at once, with all its streams; what was written before still goes out."""

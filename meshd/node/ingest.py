@@ -48,7 +48,7 @@ _NODES = msgspec.msgpack.Decoder(tuple[NodeId, ...])
 _EXCLUDES: msgspec.msgpack.Decoder[frozenset[NodeId] | Counted] = msgspec.msgpack.Decoder(Excludes)
 
 EARLY_S = 20.0
-"""So long after its start a node may not have heard of all that live. A guess: meshes of 100 nodes
+"""For this long after its start a node may not know of all live ones. A guess: meshes of 100 nodes
 were complete within 10 s."""
 
 
@@ -72,9 +72,9 @@ class EntriesRead:
         self._born: Instant | None = None
         self._now = Instant(0.0)
         self._lately, self._contradicted = Lately(), Lately()
-        self._newcomers: set[NodeId] = set()  # Who may be a machine that was known before.
+        self._newcomers: set[NodeId] = set()  # Nodes that may be a machine that was known before.
         self._secrets = 0  # How many entries with secrets, rolls or seats came.
-        self.people_changed = True  # Whether candidates, or who is present, may have changed.
+        self.people_changed = True  # Whether candidates, or the nodes present, may have changed.
         # To this node, by generation: secret, by author.
         self._sealed: dict[int, dict[str, dict[NodeId, bytes]]] = {}
         self.records: dict[bytes, SignedReset | SignedChange] = {}  # Of seats, by digest.
@@ -119,7 +119,7 @@ class EntriesRead:
             self.people_changed = True
 
     def meet(self, now: Moment) -> frozenset[NodeId]:
-        """Return who is present, and take note of since when."""
+        """Return the nodes that are present, and take note of since when."""
         self.people_changed = False
         present = self.directory.present()
         for known in self.directory:
@@ -152,7 +152,7 @@ class EntriesRead:
         return {author: proofs[author] for author in self._contradicted.of(newest, self._now)}
 
     def judge_time(self, now: Moment, *, is_slow: bool = False) -> None:
-        """Take in whose clock is wrong, and whether all who live were heard in this life.
+        """Take in which clocks are wrong, and whether all live nodes were heard in this run.
 
         A machine that is slow from its start on has not heard them after 20 s.
         """
@@ -185,7 +185,7 @@ class EntriesRead:
             return []
 
     def forget(self, authors: Iterable[NodeId]) -> None:
-        """Drop what those said who lost their place in the ledger."""
+        """Drop what was said by nodes that lost their place in the ledger."""
         for author in authors:
             self.directory.forget(author)
             self.dates.forget(author)
@@ -249,7 +249,7 @@ class EntriesRead:
         return []
 
     def follow_roll(self) -> Roll | None:
-        """Return the roll that holds, and note who is outside by it.
+        """Return the roll that holds, and note which nodes it leaves out.
 
         So is one that came with limits until a server has given it the newest secret.
         """

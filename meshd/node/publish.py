@@ -35,14 +35,14 @@ LINKS_QUIET_S = 300.0
 time: at 5 s they were a third of what ten idle nodes sent each other. A guess."""
 
 NEIGHBOURS_QUIET_S = 0.2
-"""Neighbours come in bunches, and from them nodes further off learn who is there. A guess."""
+"""Neighbours come in bunches, and from them distant nodes learn which nodes are there. A guess."""
 
 SPACING_S = 2.0
 """A register is not rewritten more often for what is not urgent. A guess."""
 
 SPACING_PER_NODE_S = 1.0
 """For each node beyond a small network. Each node hears of each change, several times. So there a
-register that says nothing about who is there waits longer, and all together write one a second."""
+register that says nothing about presence waits longer, and all together write one a second."""
 
 _RTT_CLASSES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000)
 
@@ -131,7 +131,7 @@ class OwnRegisters:
 
 
 def _calm_s(directory: Directory) -> float:
-    """Return how long a register waits that does not say who is there."""
+    """Return how long a register waits that says nothing about presence."""
     return max(SPACING_S, SPACING_PER_NODE_S * (len(directory) - ALL_LINKED_UP_TO))
 
 
@@ -251,7 +251,7 @@ def link_records(directory: Directory, held: Sequence[LinkRecord]) -> tuple[Link
 
 
 def current_links(directory: Directory) -> dict[NodeId, Sequence[LinkRecord]]:
-    """Return who is linked with whom: this node's links as they are, others' as published.
+    """Return all links: this node's as they are, the others' as published.
 
     What is held of a neighbour that connected just now may be of long ago, and is left out.
     """

@@ -1,4 +1,4 @@
-"""The network device `meshd0`: made once, and there until the machine starts anew.
+"""The network device `meshd0`: made once, and there until the machine reboots.
 
 Invariant: device and address outlive the process that made them, so k3s loses neither when meshd is
 restarted. Linux: Documentation/networking/tuntap.rst, netdevice(7).
@@ -127,7 +127,7 @@ def _keep_from_ipv6() -> None:
 
 
 def packet_size(interfaces: Iterable[Interface]) -> int:
-    """Return the device's largest packet: one that also fits through this machine's own cards."""
+    """Return the device's largest packet: one that also fits this machine's own interfaces."""
     own = own_interfaces(tuple(interfaces), only=None)
     return min([MTU_MAX, *(one.mtu for one in own if one.running and one.mtu and one.addresses)])
 

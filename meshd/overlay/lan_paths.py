@@ -130,7 +130,7 @@ class LanPaths:
     ) -> None:
         """Look whether one path is still right, or find one."""
         if path.host is not None:
-            if neighbour.busy:  # The kernel drops routes with their card.
+            if neighbour.busy:  # The kernel drops routes with their interface.
                 await self._trust(ip, path.host)
             if await self._passes(sock, ip):
                 path.missed, path.due = 0, trio.current_time() + PROBE_S

@@ -1,7 +1,7 @@
 """Packets as the device `meshd0` gives and takes them, and what is wrong with one. Pure.
 
 Each is an IPv4 packet after the 10 bytes of `struct virtio_net_hdr` (linux/virtio_net.h). In them
-the kernel leaves checksums, and the cutting into segments, to whoever sends the packet last; so one
+the kernel leaves checksums, and the cutting into segments, to the packet's last sender; so one
 may have up to 64 KiB. Invariant: no packet of another node reaches the kernel unless `fault` finds
 nothing: the kernel trusts the header's fields.
 """

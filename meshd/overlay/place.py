@@ -24,11 +24,11 @@ def read_place(state_dir: Path) -> IPv4Interface | None:
     except FileNotFoundError:
         return None
     except ValueError:
-        return None  # Damaged: it is also in the ledger, or else chosen anew.
+        return None  # Damaged: it is also in the ledger, or else chosen again.
 
 
 def keep_place(state_dir: Path, place: IPv4Interface | None) -> None:
-    """Write the address down, or that there is none any more.
+    """Write the address down, or that there no longer is one.
 
     Raises:
         OSError: the disk refuses.

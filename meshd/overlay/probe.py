@@ -1,6 +1,6 @@
 """Questions and answers that show whether packets between two overlay addresses cross a LAN. Pure.
 
-Whoever has the token can make them, and nobody else: a machine of another network may have the same
+Only a holder of the token can make them: a machine of another network may have the same
 overlay address, and must not be taken for a member.
 """
 

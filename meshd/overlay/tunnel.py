@@ -31,7 +31,7 @@ HURRIED_S = 0.1
 
 RETRY_S = 0.2
 GIVEN_UP_S = 10.0
-"""What waited so long for a link is of no use any more: TCP has sent it again."""
+"""What waited this long for a link is useless by now: TCP has sent it again."""
 
 IDLE_S = 60.0
 """How long a stream without packets stays open. A guess."""

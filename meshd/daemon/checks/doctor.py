@@ -253,7 +253,7 @@ async def _look_alone(
         checks.left_over.found = carried(read_interfaces(), vip)
         if checks.left_over.found is None and is_near(vip):
             said = await knock(vip, API_PORT, within_s=LOOK_S)
-            # Who accepts may be the cluster that this machine is to join.
+            # What accepts may be the cluster that this machine will join.
             checks.vip_answers = said == "refused"
             seen = "a machine answers there: the cluster's, if it has formed"
             notes.say("virtual address", "OK", f"{vip}: {seen if said == 'open' else 'it is free'}")

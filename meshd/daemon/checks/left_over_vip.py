@@ -1,8 +1,9 @@
 """The virtual address on a machine that has no business with it, such as from an earlier life.
 
-kube-vip leaves it on the card when it is killed, and whoever has it keeps all others from beginning
-a cluster. Invariant: nothing is taken from a machine but exactly that address, as a host address
-(/32 or /128) beside one of the machine's own, while no program runs that may have put it there.
+kube-vip leaves it on the interface when it is killed, and a machine that has it keeps all others
+from beginning a cluster. Invariant: nothing is taken from a machine but exactly that address, as a
+host address (/32 or /128) beside one of the machine's own, while no program runs that may have put
+it there.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What is wrong with this machine itself, as far as it changes while the daemon runs.
 
-Each finding is made anew at every look, so it goes by itself once its cause is gone.
+Each finding is made afresh at every look, so it goes by itself once its cause is gone.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class MachineChecks:
     state_dir: Path | None = None
 
     def planned(self, plan: ClusterPlan | None) -> str | None:
-        """Return the address of a card by which the plan, or k3s here, knows this machine."""
+        """Return the interface address by which the plan, or k3s here, knows this machine."""
         if self.on_overlay():
             return None
         seat = plan.seat_of(self.node) if plan is not None else None
@@ -112,8 +112,8 @@ class MachineChecks:
     async def watch_vip(self, plan: Callable[[], ClusterPlan | None]) -> None:
         """Look whether this machine, or another one, has the virtual address without a cause.
 
-        Nobody has it before there is a plan that names it; then only servers do. Whoever answers
-        neither with a connection nor with a refusal is not noticed: a firewall that swallows
+        Nobody has it before there is a plan that names it; then only servers do. A machine
+        that neither accepts nor refuses the connection is not noticed: a firewall that swallows
         everything looks like that, too.
         """
         vip = self.settings.vip
@@ -152,7 +152,7 @@ class MachineChecks:
             own = held_address(seat.node_ip) if planned is not None else None
             here = own.interface if own is not None else None
             yield from vip_items(settings.kubevip, plan, names, own=here)
-            # Before k3s runs, MESH-3113 says it; who names a card may have the subnet elsewhere.
+            # Before k3s runs, MESH-3113 says it; a named interface may be in another subnet.
             if plan.vip and self.cluster.has_begun and settings.interface is None:
                 subnets = stranded(interfaces, plan.vip)
                 yield from () if subnets is None else [stranded_item(plan.vip, subnets)]
@@ -178,7 +178,7 @@ class MachineChecks:
             return
         problem = self._address_problem()
         has_address = bool(read_node_addresses(wanted=settings.interface, vip=settings.vip))
-        # Who is a worker on the overlay needs no part in the servers' LAN.
+        # A worker on the overlay needs no part in the servers' LAN.
         is_fine = has_address and is_decided and self.on_overlay()
         if problem is not None and not is_fine:
             yield address_item(problem, has_address=has_address)
@@ -208,7 +208,7 @@ def vip_item(vip: str, hardware: str | None = None, *, is_new: bool = True) -> F
 
     Args:
         vip: the address.
-        hardware: the hardware address of who has it, if it is known.
+        hardware: the hardware address of its holder, if it is known.
         is_new: there is no cluster yet.
     """
     what = "no cluster is started" if is_new else "the cluster does not take its new address"
@@ -270,7 +270,7 @@ def moved_item(planned: str, held: Collection[str]) -> Iterator[Finding]:
 
 
 SLOW_WRITE_S = 5.0
-"""A guess: cards and USB sticks were seen to take one or two seconds now and then."""
+"""A guess: SD cards and USB sticks were seen to take one or two seconds now and then."""
 
 
 def slow_disk_item(slow_s: float, folder: Path) -> Iterator[Finding]:

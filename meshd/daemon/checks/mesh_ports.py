@@ -1,7 +1,8 @@
 """Why machines do not meet, where that is a closed port: 7946.
 
-Whose beacon is heard, and who answers to it, is on and has the token. Whether TCP passes, too, is
-tried before anything is said. Who does not answer is not tried: his address may be made up.
+A machine whose beacon is heard, and which answers, is on and has the token. Whether TCP passes,
+too, is tried before anything is said. One that does not answer is not tried: its address may be
+made up.
 """
 
 from __future__ import annotations
@@ -95,7 +96,7 @@ async def watch_meeting(driver: Driver[Node], mesh: LibP2PMesh, events: EventSin
         return not (is_done or mesh.health() or any(one.connected for one in node.directory))
 
     def silent() -> set[str]:
-        present = driver.node.directory.present()  # Through others, who hear it: nothing is amiss.
+        present = driver.node.directory.present()  # Others hear it: nothing is amiss.
         return {host for node, host in mesh.silent() if node not in present}
 
     meeting = MeetingCheck(

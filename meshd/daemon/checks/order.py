@@ -1,7 +1,7 @@
 """All that can be wrong, as one list in which each check stands below those that it depends on.
 
-Pure. Whoever found something, its code says which check it belongs to. So the first check that
-fails is the diagnosis, and what fails below it may follow from it.
+Pure. Wherever a finding comes from, its code says which check it belongs to. So the first check
+that fails is the diagnosis, and what fails below it may follow from it.
 """
 
 from __future__ import annotations
@@ -81,7 +81,7 @@ def arrange(items: Iterable[Finding], others: Mapping[str, CheckResult]) -> tupl
     """Return all checks in their order; of one check what is worst comes first.
 
     Args:
-        items: what is wrong, by whomever it was found.
+        items: what is wrong, wherever it was found.
         others: by check, what is to be said if nothing is wrong there.
     """
     found: dict[str, list[CheckResult]] = {check: [] for check in CHECKS}

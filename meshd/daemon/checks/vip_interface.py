@@ -14,7 +14,7 @@ from roles import ClusterPlan, Finding
 
 
 def interface_for_vip(kubevip: KubeVip | None, address: NodeAddress | None) -> str:
-    """Return the interface that would carry the address here; nothing if a static pod is wished."""
+    """Return the interface that would carry the address here; nothing if a static pod is set."""
     if kubevip is None or kubevip.static_pod:
         return ""
     return kubevip.interface or (address.interface if address is not None else "")

@@ -58,7 +58,7 @@ from meshd.mesh.wire import TOKEN_PROTOCOL, MemberStream
 
 CONNECTIONS_MAX = 4096
 OFFERED_MAX = 64
-"""So many streams of further protocols may wait to be taken; one more is reset."""
+"""This many streams of further protocols may wait to be taken; one more is reset."""
 
 
 class ReachedItself(Exception):
@@ -125,7 +125,7 @@ class Connection(trio.abc.AsyncResource):
         self.ends = ends
         self._end = end
         self.relays = relays
-        self.lan = False  # For whoever opened it to say.
+        self.lan = False  # For the opener to say.
         self.peer = NodeId(str(conn.muxed_conn.peer_id))
         self.door = host.door_of(conn)
 
@@ -144,7 +144,7 @@ class Connection(trio.abc.AsyncResource):
         return SwiftStream((await self._open(protocol)).muxed_stream)
 
     async def open_member_stream(self, protocol: str) -> PatientStream:
-        """Open a stream of a further protocol; whoever asked for it resets it in the end."""
+        """Open a stream of a further protocol; the caller resets it in the end."""
         return PatientStream((await self._open(protocol)).muxed_stream)
 
     async def _open(self, protocol: str) -> NetStream:
@@ -297,7 +297,7 @@ class MeshHost:
 
         Args:
             stream: closed if this fails.
-            expected: who must be at the other end; None takes whoever it is.
+            expected: the node that must be at the other end; None takes any.
 
         Raises:
             ReachedItself: this node itself answered.
@@ -331,8 +331,8 @@ class MeshHost:
 
         Args:
             stream: reset if this fails.
-            expected: who must be at the other end.
-            relays: who pass it on, from here to there.
+            expected: the node that must be at the other end.
+            relays: the nodes that pass it on, from here to there.
             dialled: whether this node asked for it.
 
         Raises:

@@ -4,7 +4,7 @@
 thirds of the time and of the memory. Within `only_what_is_used` the packages of `_BARE` are folders
 whose own file does not run, and the names of `_ABSENT` are there to be imported, derived from and
 caught. Invariant: nothing of them can be used later (it raises, so no key of a kind that meshd does
-not know is ever taken for a good one), and whoever imports an absent package later gets the real
+not know is ever taken for a good one), and code that imports an absent package later gets the real
 one.
 """
 

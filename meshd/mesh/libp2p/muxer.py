@@ -34,7 +34,7 @@ STRANGERS_STREAMS_MAX = 1
 """What the other end may send and open before it proved the token: it needs 500 bytes, and one."""
 
 DIALLED_STREAMS_MAX = 8
-"""Who was dialled may open more with its proof, which is still being read here then."""
+"""The dialled end may open more with its proof, which is still being read here then."""
 
 SMALL_BYTES = 4096
 """Pieces that are smaller together are kept as one: each costs some 40 bytes more."""
@@ -52,7 +52,7 @@ class QuietYamux(Yamux):
     """Yamux without pings of its own (heartbeats measure round trips), and with its hot path short.
 
     Opening, closing and keeping of streams is libp2p's. Its `streams_lock` is not taken here:
-    whoever holds it changes the streams between two waits, as is done here.
+    its holder changes the streams between two waits, as is done here.
     """
 
     payload_max_bytes = PAYLOAD_MAX_BYTES
@@ -91,7 +91,7 @@ class QuietYamux(Yamux):
     async def _measure_rtt_loop(self) -> None:
         """Write what the other end is to be answered, in the task that libp2p has for its pings.
 
-        Who reads never waits to write: if both ends did, a line that is full both ways would stay.
+        The reader never waits to write: if both ends did, a line that is full both ways would stay.
         """
         while True:
             while self._answers:
@@ -124,7 +124,7 @@ class QuietYamux(Yamux):
             self._write_lock.release()
 
     async def write_or_tear(self, data: bytes) -> None:
-        """Write a frame; whoever is cancelled meanwhile has to close the connection."""
+        """Write a frame; a caller that is cancelled meanwhile must close the connection."""
         await acquire(self._write_lock)
         try:
             await self.secured_conn.write(data)
@@ -199,7 +199,7 @@ class QuietYamux(Yamux):
             await self.new_stream_send_channel.send(stream)
 
     def _apply(self, stream: YamuxStream, flags: int, body: memoryview, credit: int) -> None:
-        """Change a stream as a frame says, and wake whom that concerns."""
+        """Change a stream as a frame says, and wake the tasks concerned."""
         ends = flags & (_FIN | _RST)
         if body:
             self._keep(stream.stream_id, body)
@@ -261,7 +261,7 @@ async def widen(stream: YamuxStream, size: int) -> None:
 class SwiftStream:
     """A stream of a `QuietYamux`; `wire.ByteStream` with one reader and one writer at a time.
 
-    Whoever cancels a write closes the connection.
+    A task that cancels a write closes the connection.
     """
 
     _waits_for_whole_frames = False
