@@ -102,7 +102,7 @@ class Untold:
             del pending[claim.author, claim.key]
 
     def forget(self, peer: NodeId) -> None:
-        """The peer is no neighbour any more; should it return, roots are compared."""
+        """The peer is no longer a neighbour; should it return, roots are compared."""
         self._pending.pop(peer, None)
 
     def due(self, now: Instant) -> list[tuple[NodeId, list[Entry]]]:

@@ -324,7 +324,7 @@ class Replica:
         return effects, len(news)
 
     def _examine(self, peer: NodeId, encoded: bytes, now: Moment, *, pushed: bool) -> Entry | None:
-        """Return the entry if it is authentic, lawful and new, checking the cheapest first.
+        """Return the entry if it is authentic, allowed and new, checking the cheapest first.
 
         Raises:
             BadEntry: the peer should not have sent this.

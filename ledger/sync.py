@@ -185,7 +185,7 @@ class _Link:
         self.greeted_until: Instant | None = None  # Until then its answer to our root is awaited.
         self.pending: Digests | None = None  # To be looked at when no pull is under way.
         self.outbox: dict[Register, None] = {}  # What it pulled and was not sent yet, in order.
-        self.stalled: Instant | None = None  # When the outbox may go on: it asked for too much.
+        self.stalled: Instant | None = None  # When the outbox may resume: it asked for too much.
         self.retry_s = _RETRY_S
         self.sent = TokenBucket(SENT_BYTES_PER_S, SENT_BURST_BYTES, now)
         self.received = TokenBucket(RECEIVED_BYTES_PER_S, RECEIVED_BURST_BYTES, now)
@@ -265,7 +265,7 @@ class Sync:
     def receive(
         self, peer: NodeId, message: Root | Digests | Pull | More, now: Instant
     ) -> list[Transmit]:
-        """Answer a peer; one that is no neighbour (yet, or any more) is answered as well."""
+        """Answer a peer; one that is not (or no longer) a neighbour is answered as well."""
         link = self._links.get(peer) or _Link(now)
         match message:
             case Root(root):

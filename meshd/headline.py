@@ -25,7 +25,7 @@ NAMED_MAX = 3
 
 _FORMING = {
     "discovering": "{the} machines look for one another",
-    "voting": "{the} machines vote on who starts the cluster",
+    "voting": "{the} machines vote on which one starts the cluster",
     "claimed": "{first} is to start the cluster",
     "started": "{first} starts the cluster, and the others join it",
 }
@@ -113,7 +113,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
         return msgspec.structs.replace(first, detail=first.detail or works)
     room = f"can lose {_count(spare, 'server')}" if spare else "cannot lose a server"
     if seats == 1:
-        room = "has one server, and stands still without it"
+        room = "has one server, and stalls without it"
     more = "".join(f" {text}" for text in _besides(status, nodes))
     return Headline(tone="well", title="Everything runs.", detail=f"The cluster {room}.{more}")
 
@@ -182,10 +182,10 @@ def _stuck(
     if abs(status.at_ms - newest) < SETTLES_S * 1000:  # Of their clocks, which may be wrong.
         title = f"{_names(missing)} {'does' if len(missing) == 1 else 'do'} not answer."
         return _wait(title, "The servers settle that among themselves within seconds.")
-    title = f"The cluster stands still: it has {left} of {seats} servers, and needs {needed}."
+    title = f"The cluster is stalled: it has {left} of {seats} servers, and needs {needed}."
     cure = f"Bring back {_names([one for one in gone if not one.removed] or gone, 'or')}"
     if left >= needed:
-        title = f"The cluster stands still: k3s is not ready on {_names(missing)}."
+        title = f"The cluster is stalled: k3s is not ready on {_names(missing)}."
         cure = "`meshd status` there says why"
     return _bad(title, f"Pods keep running, but nothing can be changed. {cure}.")
 

@@ -59,7 +59,7 @@ def status(output: str, run_dir: Path) -> None:
 @yes_option
 @run_dir_option
 def exclude(nodes: tuple[str, ...], run_dir: Path, *, yes: bool, **wishes: bool) -> None:
-    """Exclude machines from the vote on who starts the cluster.
+    """Exclude machines from the vote on which one starts the cluster.
 
     For machines that hold up the vote, and are not yours or will never start again. Each of your
     machines decides for itself: run it on as many as must agree. A reboot changes nothing.

@@ -128,7 +128,7 @@ def _bounds(content: Json) -> str:
         return ""
     if network["quorum"] == 1:
         return "   no other machine is needed to start the cluster"
-    agree = f"{network['quorum']} machines must agree on who starts the cluster"
+    agree = f"{network['quorum']} machines must agree on which one starts the cluster"
     if network["nodes_max"] is None:
         return f"   {agree}, more if more become known (how many there are is not set)"
     return f"   {agree}, of at most {network['nodes_max']}"

@@ -114,7 +114,7 @@ def formed(content: Json) -> str | None:
 
 
 def planned(content: Json) -> str | None:
-    """It is decided who starts the cluster."""
+    """It is decided which machine starts the cluster."""
     return None if content["genesis"]["initialiser"] is not None else formed(content)
 
 

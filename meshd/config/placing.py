@@ -22,7 +22,7 @@ def settings_with(given: Path, place: Path, env: Mapping[str, str], *, formed: b
         formed: as for `load_settings`.
 
     Raises:
-        ConfigError: something is wrong in it, or in what lies on this machine already.
+        ConfigError: something is wrong in it, or in what is on this machine already.
     """
     now = sources.read_sources(None)
     others = [error for error in now.errors if error.origin is None or error.origin.path != place]

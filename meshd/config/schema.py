@@ -221,8 +221,8 @@ class Settings:
     ADMISSION = Key(
         "p2p.meshd.admission",
         values.choice({"token": "token", "allowlist": "allowlist", "approve": "approve"}),
-        "Who may join. This version admits every machine that has the token, and refuses other "
-        "values.",
+        "Which machines may join. This version admits every machine that has the token, and "
+        "refuses other values.",
         default="token",
     )
     cluster_name: str | None = setting(

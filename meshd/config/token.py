@@ -1,6 +1,6 @@
 """The token: one line of text that makes machines one network.
 
-It carries who they are (network id, secret, key epoch), what a holder may do (capability) and how
+It carries their identity (network id, secret, key epoch), what a holder may do (capability) and how
 large the network is (bounds), so that every machine counts in the same way. EdgeVPN's tokens, as
 Kairos uses them, are read in `meshd.config.edgevpn`.
 """
@@ -384,7 +384,7 @@ def limits_text(limits: Limits) -> str:
 
 
 def last_day_of(network: Network) -> date | None:
-    """Return the last day on which a token lets a machine in, whoever judges that."""
+    """Return the last day on which a token lets a machine in, wherever that is checked."""
     limits = network.limits
     return network.expires if limits is None else _EPOCH + timedelta(days=limits.last_day)
 

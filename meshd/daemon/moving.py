@@ -1,6 +1,6 @@
-"""An only server that got another address goes on there, without anybody's help.
+"""An only server that got another address continues there, without anybody's help.
 
-It does what `meshd bootstrap reset --readdress` does, which goes on over crashes. Invariants: it is
+It does what `meshd bootstrap reset --readdress` does, which survives crashes. Invariants: it is
 begun once for each move in a life; if that fails, an operator decides. It is not begun while an API
 answers at the old address: a copy of a virtual machine has its server's identity, and beside it an
 address of its own.

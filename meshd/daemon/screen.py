@@ -19,7 +19,7 @@ class Screen:
     """What is shown there.
 
     Args:
-        run_dir: where the file lies.
+        run_dir: where the file is.
         reload: what is touched after a change.
     """
 

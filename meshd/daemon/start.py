@@ -144,7 +144,7 @@ def _open(
     daemon_log: DaemonLog,
     tally: Tally,
 ) -> Opened:
-    """Open and check everything that lies on this machine."""
+    """Open and check everything that is on this machine."""
     health = [*configured_items(settings)]
     identifiers = hardware_identifiers(os.environ)
     if take_back(state_dir):

@@ -1,8 +1,8 @@
 """Replaces the network's token, and shows the newest one.
 
 The order of what is written: the cluster first, by compare-and-swap, so that a majority of etcd has
-the roll with the secrets of all who stay; then the ledger, from which the machines take it. If the
-power fails between the two, whoever cares for the seats goes on.
+the roll with the secrets of all that stay; then the ledger, from which the machines take it. If the
+power fails between the two, the server that looks after the seats continues.
 """
 
 from __future__ import annotations
@@ -107,7 +107,7 @@ class Tokens:
                 "the cluster has not formed yet",
                 fix="put the file that the other machines have on the new ones, too",
             )
-        check_asked(node.directory, node.standing)  # Who makes it can give its machines the secret.
+        check_asked(node.directory, node.standing)  # Its maker can give its machines the secret.
         today = day_of(self._read_moment().wall_ms)
         limits = read_limits(wanted.machines, wanted.expires, today, os.urandom(4))
         network = self._newest()
@@ -124,7 +124,7 @@ class Tokens:
         return network
 
     async def rotate(self, wanted: TokenWanted) -> dict[str, object]:
-        """Replace the token; return the new one, and who stays.
+        """Replace the token; return the new one, and the nodes that stay.
 
         Raises:
             NoSuchNode: a name fits no node, or several.

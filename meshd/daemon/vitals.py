@@ -25,7 +25,7 @@ class Vitals:
     """What was found worth telling last; 0 is not known.
 
     Args:
-        folder: lies on the disk that is meant, or will.
+        folder: is on the disk that is meant, or will be.
     """
 
     def __init__(self, folder: Path | None = None) -> None:

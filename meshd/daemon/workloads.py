@@ -24,14 +24,14 @@ from meshd.node import Node
 from meshd.status import API_VERSION
 
 LINGER_S = 15.0
-"""So long after the last question it goes on. Who reads along asks again every `BEAT_S`."""
+"""How long it continues after the last question. A watcher asks again every `BEAT_S`."""
 
 LOOK_S = 1.0
 AGAIN_S = 15.0
 """Some of what is told follows from time alone."""
 
 REST = 1000.0
-"""So many times as long as it took to sum up all pods is the pause after it."""
+"""The pause after summing up all pods, as a multiple of the time that took."""
 
 REST_MAX_S = 60.0
 

@@ -1,7 +1,7 @@
 """Names in /etc/hosts, which every program of this machine asks before any name server.
 
 Each of meshd's lines says that it is one, so they can be told from others whatever happens to the
-file. Invariant: everybody else's lines stay as they are, also if the power fails.
+file. Invariant: everybody else's lines stay as they are, even if the power fails.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _OURS = b" # by meshd\n"
 def put_names(names: Mapping[str, str]) -> bool:
     """Let `names` ({name: address}) be all that the file has of meshd; return whether it changed.
 
-    Others write the file where it lies, and nothing says when they are done. So it has to stay as
+    Others write the file in place, and nothing says when they are done. So it has to stay as
     it is for a moment first.
 
     Raises:

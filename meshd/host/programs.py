@@ -8,7 +8,7 @@ from pathlib import Path
 import meshd
 
 PACKAGED = Path("/usr/lib/meshd/bin/meshd")
-"""Starts the version that is installed, each of which lies in a folder of its own beside it."""
+"""Starts the version that is installed, each of which is in a folder of its own beside it."""
 
 
 def module(name: str, *arguments: str) -> tuple[str, ...]:

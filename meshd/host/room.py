@@ -9,7 +9,7 @@ from pathlib import Path
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Room:
-    """What is left where a folder lies.
+    """What is left where a folder is.
 
     Args:
         disk: the same for folders of one file system.

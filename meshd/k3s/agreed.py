@@ -1,7 +1,7 @@
 """What users add to k3s on the servers: what all of them had last, until all have something else.
 
 k3s' settings have to fit together on all servers, and some can never be changed in a cluster that
-there is. So a server whose file alone was changed goes on with what it had. Else the next power cut
+there is. So a server whose file alone was changed keeps what it had. Otherwise the next power cut
 would end what works today. For the same reason what all ask for is written down on one server after
 the other, each when k3s there is restarted for it: until then a crash brings back what worked.
 """

@@ -78,7 +78,7 @@ class ServerReading:
 
 
 class ServerApi:
-    """Reads a k3s server on this machine, with the credentials that lie on its disk.
+    """Reads a k3s server on this machine, with the credentials on its disk.
 
     Args:
         passwords: of basic auth, by user (`server`, `node`).

@@ -37,7 +37,7 @@ def obstacle(
 
     Args:
         order: has a seat and a plan.
-        disk: what lies in k3s' folders.
+        disk: what is in k3s' folders.
         ground: what else was read.
         node_ip: the address that k3s would be started with; None: the marks are not asked about it.
         restores: its database comes from a snapshot, so none can have been lost.

@@ -1,7 +1,7 @@
 """What a candidate makes before anything is decided: certificate authorities and two tokens.
 
 Made in one folder that appears by one rename: after a crash there are all of the files or none.
-As they are made before k3s' first start, the authority's hash can stand in the plan: every joiner
+As they are made before k3s' first start, the authority's hash can be in the plan: every joiner
 holds a full `K10<hash>::` token and cannot join another cluster. k3s keeps authorities that it
 finds (k3s contrib/util/generate-custom-ca-certs.sh).
 
@@ -61,7 +61,7 @@ class CandidateSecrets:
 
     @property
     def ca_hash(self) -> str:
-        """The hex SHA-256 of `server-ca.crt` as it lies on disk: the part after `K10`."""
+        """The hex SHA-256 of `server-ca.crt` as it is on disk: the part after `K10`."""
         return hashlib.sha256(dict(self.tls)["server-ca.crt"]).hexdigest()
 
     @property
@@ -96,7 +96,7 @@ class Candidacy:
     """The candidate secrets that this node has now.
 
     Args:
-        state_dir: where they lie, or come to lie.
+        state_dir: where they are, or will be.
     """
 
     def __init__(self, state_dir: Path) -> None:
@@ -111,7 +111,7 @@ class Candidacy:
         """Have others if the CA's hash is among `spent`.
 
         Raises:
-            MeshdError: the disk refuses; the next call goes on.
+            MeshdError: the disk refuses; the next call continues.
         """
         self._secrets = renew_secrets(self._state_dir, spent)
 

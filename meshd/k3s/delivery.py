@@ -28,7 +28,7 @@ _SUM = re.compile(r"([0-9a-f]{64}) [ *](?:.*/)?([^/]+)")
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Delivered:
-    """One file, where it is to lie, and the SHA-256 of its content."""
+    """One file, where it belongs, and the SHA-256 of its content."""
 
     source: Path
     target: Path
@@ -76,7 +76,7 @@ def unpack(
     Args:
         folder: has k3s, archives of images there or in `images/`, and perhaps `sha256sum-….txt`.
         architecture: this machine's.
-        paths: where k3s' data lies.
+        paths: where k3s' data is.
         has_k3s: one is installed, and stays.
 
     Raises:

@@ -3,7 +3,7 @@
 This server goes by kube-vip's own rule: the holder of its Lease has the address. kube-vip here uses
 the same name in the Lease, and so takes over at once. Elsewhere it waits until the Lease has ended.
 
-Invariant: the address leaves this machine before the Lease ends, also if meshd hangs or dies. The
+Invariant: the address leaves this machine before the Lease ends, even if meshd hangs or dies. The
 kernel takes it off by itself, unless the Lease was renewed.
 """
 

@@ -2,7 +2,7 @@
 
 A person who types `systemctl start k3s`, an image that enabled k3s and meshd's own supervisor all
 come through here; genesis.md says what does not. It needs no daemon: it goes by a permit that
-the daemon left beside its state, and by what lies on the disk. Invariant: without a permit that
+the daemon left beside its state, and by what is on the disk. Invariant: without a permit that
 fits the disk and k3s' whole configuration nothing is started; with one for a formed cluster,
 nothing that may be broken about meshd keeps a member of it from starting.
 """

@@ -144,7 +144,7 @@ def copy_slowly(source: Path, file: str, target: Path) -> None:
     """Copy a program, with its times, so that `installed` says the same of both.
 
     Args:
-        source: where it lies.
+        source: where it is.
         file: what `installed` says of it.
         target: where the copy is to be.
 

@@ -1,6 +1,6 @@
 """What k3s complains about, in words an operator understands.
 
-k3s says why it cannot go on only in its log, at any level, and sometimes ends with code 0 (seen
+k3s says why it cannot continue only in its log, at any level, and sometimes ends with code 0 (seen
 with v1.34.1). Each entry quotes a piece of k3s' own text; the first that fits a line names the
 cause.
 """

@@ -3,7 +3,7 @@
     leaving.json    that it may, and what it leaves; below meshd's state directory
 
 Invariant: the record is written before anything is done, and each step may be done again. So after
-a crash at any line the next call goes on, without a daemon that could be asked. A daemon that
+a crash at any line the next call continues, without a daemon that could be asked. A daemon that
 starts removes the record: from then on the machine is a member again, and has to ask again.
 """
 
@@ -40,7 +40,7 @@ class Leaving(msgspec.Struct, frozen=True, kw_only=True):
     """What a machine leaves.
 
     Args:
-        clusters: ids of those whose data may lie here.
+        clusters: ids of those whose data may be here.
         node_name: by which other servers know the machine; "" if there are none.
         vip: the virtual address, which must not stay here.
         formed: whether the cluster was; before that this machine's votes count.
@@ -134,7 +134,7 @@ def erase(state_dir: Path, paths: K3sPaths, leaving: Leaving) -> None:
         elif path != _file(state_dir):
             path.unlink()
     sync_folder(state_dir)
-    _file(state_dir).unlink()  # Last: it lets the next call go on.
+    _file(state_dir).unlink()  # Last: it lets the next call continue.
     with suppress(OSError):  # A disk may be mounted there.
         state_dir.rmdir()
 

@@ -105,7 +105,7 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 
     base: str
     authority: Path
-    certificate: Path  # Its key lies beside it.
+    certificate: Path  # Its key is beside it.
 
     def client(self) -> WatchingClient:
         """Return one with the files as they are now: k3s renews them.

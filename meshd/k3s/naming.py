@@ -22,7 +22,7 @@ class Naming:
 
     Args:
         me: this node.
-        paths: where k3s' data lie.
+        paths: where k3s' data are.
         made: returns the name that the hostname gives now; its end is the identity's alone.
     """
 
@@ -34,7 +34,7 @@ class Naming:
         """Return the name under which k3s runs here, or first will.
 
         It is the one that k3s ran under before, else that of this node's seat in the plan. Without
-        a plan, what lies here counts whatever its cluster.
+        a plan, what is here counts whatever its cluster.
         """
         made = self.made()
         for mark in self._marks():

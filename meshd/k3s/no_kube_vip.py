@@ -1,4 +1,4 @@
-"""Takes kube-vip out of a cluster that has no virtual address any more.
+"""Takes kube-vip out of a cluster that no longer has a virtual address.
 
 k3s deletes nothing because its file is gone. Invariant: what the file said stays on the disk until
 nothing is left of it, neither in the cluster nor on this machine's interfaces.

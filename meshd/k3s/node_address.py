@@ -47,7 +47,7 @@ def readdressed(
     Args:
         order: what is ordered.
         me: this node.
-        disk: what lies on it.
+        disk: what is on it.
         now: the address that would be chosen today.
         held: all that this machine has: a worker that still has its own keeps it.
     """

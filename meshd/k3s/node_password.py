@@ -1,6 +1,6 @@
 """The password of this machine's Node, kept beside meshd's state.
 
-It lies in /etc/rancher/node. The servers refuse any but the first for that Node's name (k3s
+It is in /etc/rancher/node. The servers refuse any but the first for that Node's name (k3s
 pkg/nodepassword). So a machine whose /etc is lost, with its disk or at a reboot, would be locked
 out under its own name. k3s would make one itself, but does not flush it to the disk: a power cut
 soon afterwards leaves an empty file, with which its kubelet never starts. So meshd makes the first.

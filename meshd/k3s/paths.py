@@ -109,7 +109,7 @@ class K3sPaths:
         return self.server / "db" / "state.db"
 
     def users_manifests(self) -> list[str]:
-        """Return the manifests that lie there before k3s first starts, relative, sorted."""
+        """Return the manifests that are there before k3s first starts, relative, sorted."""
         return sorted(
             str(path.relative_to(self.manifests))
             for path in self.manifests.rglob("*")

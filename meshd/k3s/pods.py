@@ -20,10 +20,10 @@ from meshd.schema import printable
 Tone = Literal["well", "wait", "bad"]
 
 PATIENCE_S = 600.0
-"""So long may a pod take to start or to be moved: a Deployment's own `progressDeadlineSeconds`."""
+"""How long a pod may take to start or to be moved: a Deployment's own `progressDeadlineSeconds`."""
 
 BRIEF_S = 60.0
-"""A program that ends sooner, again and again, crashes. A job may take so long to start."""
+"""A program that ends sooner, again and again, crashes. A job may take this long to start."""
 
 _RUN_OF_CRON = re.compile(r"(.+)-([0-9]{8})")
 """A CronJob names each Job by the minute since 1970 at which it was due."""

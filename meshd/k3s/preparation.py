@@ -1,4 +1,4 @@
-"""Everything that lies on disk before k3s is started, in the order that a crash cannot harm.
+"""Everything that is on disk before k3s is started, in the order that a crash cannot harm.
 
 Invariants: the mark comes first, the drop-in last; nothing is ever deleted but what meshd itself
 put there to hold users' manifests back. Whether k3s may start at all, `reconcile` decided before.
@@ -111,7 +111,7 @@ class Preparation:
         New settings come into it only with `its_turn`: k3s here is being restarted for them.
 
         Raises:
-            OSError: the disk refuses; the next call goes on where this one stopped.
+            OSError: the disk refuses; the next call continues where this one stopped.
         """
         order, node_ip = step.order, step.node_ip
         plan = order.plan

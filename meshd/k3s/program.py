@@ -16,7 +16,7 @@ from meshd.k3s.records import Held
 
 
 def copy_of(state_dir: Path) -> Path:
-    """Return where the program lies that has worked."""
+    """Return the path of the program that has worked."""
     return state_dir / "k3s" / "bin" / "k3s"
 
 

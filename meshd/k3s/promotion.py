@@ -27,7 +27,7 @@ async def promote(tls: Path, member: int, *, port: int = ETCD_PORT) -> bool:
     """Return whether etcd on this machine has let the member vote just now.
 
     Args:
-        tls: k3s' folder of certificates; k3s' own for its etcd lie below it.
+        tls: k3s' folder of certificates; k3s' own for its etcd are below it.
         member: its id in etcd.
         port: of etcd.
     """

@@ -62,7 +62,7 @@ class Seen:
         stopped: clusters that are down on this node, as ordered.
         loops: whether k3s ended again and again without being ready.
         was_ready: whether the k3s that runs was ready before.
-        silence: its last words, if it runs for long and is not ready.
+        silence: its last words, if it has run a while and is not ready.
         resetting: the epoch that a reset under way is to begin.
         superseded: a database from before a reset is being served.
         epoch: of the database on this disk, as its mark says; 0 if that cannot be read.

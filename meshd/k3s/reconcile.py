@@ -53,7 +53,7 @@ def extend_lease(order: ClusterOrder, _h: Here, _n: float, refused: Refused) -> 
 def retire_database(
     order: ClusterOrder, here: Here, now: float, _: Refused
 ) -> Iterator[Step | Wait]:
-    """Set a database aside that is no member's any more, once a server of the cluster answers.
+    """Set a database aside that is no longer a member's, once a server of the cluster answers.
 
     Until then it stays where it is, because it might be the last one. What serves is not stopped:
     an operator who named a living server dead must be able to see that.
@@ -129,7 +129,7 @@ def _folder_for(mark: Mark) -> str:
 
 
 def is_stale(mark: Mark, retire: Retire) -> bool:
-    """Whether a database is no member's any more: a reset left it out, or its seat was given up."""
+    """Whether a database is no longer a member's: a reset left it out, or its seat was given up."""
     given_up = retire.wholly and mark.revision < retire.revision
     return mark.cluster_id == retire.cluster_id and (mark.epoch < retire.epoch or given_up)
 
@@ -268,7 +268,7 @@ def reconcile(
 
     Args:
         order: what k3s on this machine shall be.
-        here: what lies and runs here.
+        here: what is stored and runs here.
         now: seconds of the clock of `here`.
         done: the steps since the last pause. None of them is repeated before the next one.
         refused: those that the disk refused, and how.

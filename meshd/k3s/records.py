@@ -67,7 +67,7 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Disk:
-    """What lies in k3s' folders. No mark is None; one that cannot be read is "damaged"."""
+    """What is in k3s' folders. No mark is None; one that cannot be read is "damaged"."""
 
     server_mark: Mark | Literal["damaged"] | None = None
     agent_mark: Mark | Literal["damaged"] | None = None

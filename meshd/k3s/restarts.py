@@ -87,7 +87,7 @@ class Restarts:
         return 0.0 if self._pid is None or self.was_well else now - self._since
 
     def silence(self, now: float) -> str | None:
-        """Return its last words, if it runs for long and is not ready. They change slowly."""
+        """Return its last words, if it has run a while and is not ready. They change slowly."""
         if self._pid is None or now - self._since < SILENT_S:
             return None
         if now - self._words_at >= WORDS_KEPT_S:

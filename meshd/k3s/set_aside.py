@@ -1,8 +1,8 @@
 """Moves k3s' data out of the way, copies its database, and ends what still runs in containers.
 
-Nothing is deleted. What is moved lies below `set-aside/` in k3s' data folder. Each of k3s' folders
+Nothing is deleted. What is moved is below `set-aside/` in k3s' data folder. Each of k3s' folders
 goes by one rename that takes meshd's mark along, so after a crash at any line the data is still
-known to be of that cluster, and the next call goes on. What the user had put there (images,
+known to be of that cluster, and the next call continues. What the user had put there (images,
 containerd's templates, manifests) is taken back for the next one.
 """
 
@@ -75,12 +75,12 @@ def set_aside(paths: K3sPaths, cluster_id: str, name: str | None = None) -> bool
     """Move everything of the cluster aside; k3s of it must not run. Return whether there was any.
 
     Args:
-        paths: where k3s' data lies.
+        paths: where k3s' data is.
         cluster_id: whose data is moved.
         name: of the folder that takes it; by default the cluster's id.
 
     Raises:
-        OSError: the disk refuses; the next call goes on.
+        OSError: the disk refuses; the next call continues.
     """
     found = False
     aside = aside_folder(paths, name or cluster_id)

@@ -139,7 +139,7 @@ async def _run(
 ) -> int:
     """Run a line of shell; return its code, negative for a signal.
 
-    Its output goes to a file, not a pipe: what it leaves running may go on writing.
+    Its output goes to a file, not a pipe: what it leaves running may keep writing.
 
     Raises:
         OSError: it cannot be run, for lack of memory, processes or a place for its output.

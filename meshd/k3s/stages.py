@@ -160,7 +160,7 @@ class Stages:
             seat=order.seat,
             alone=order.plan is not None and len(order.plan.seats) == 1,
             begun=self._has_begun(),
-            # Not before the formed cluster's files lie there.
+            # Not before the formed cluster's files are there.
             ready=self.laid is not None and self.laid.formed and said.state == "ready",
             on_kairos=self._on_kairos,
         )

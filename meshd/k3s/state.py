@@ -29,7 +29,7 @@ if TYPE_CHECKING:
 _PREPARED, _BEGUN = b"prepared\n", b"begun\n"
 
 
-# Whose data lies in k3s' folders.
+# Whose data is in k3s' folders.
 
 
 def read_disk(paths: K3sPaths) -> Disk:
@@ -99,7 +99,7 @@ class Database:
 
 
 def look_at_database(paths: K3sPaths, snapshot: Path | None = None) -> Database | None:
-    """Return what lies on the disk, or in a snapshot that is to take its place; None: no database.
+    """Return what is on the disk, or in a snapshot that is to take its place; None: no database.
 
     Whether a snapshot is this cluster's is known to k3s alone, which holds the token it is sealed
     with.
@@ -172,7 +172,7 @@ def note_database(state_dir: Path, paths: K3sPaths, mark: Mark) -> None:
 
 
 def permit_file(state_dir: Path) -> Path:
-    """Return where the permit lies."""
+    """Return where the permit is."""
     return state_dir / "cluster" / "permit.json"
 
 
@@ -263,7 +263,7 @@ def begin_reset(state_dir: Path, reset: Reset) -> None:
     """
     under_way, damage = read_reset(state_dir)
     assert under_way is None
-    if damage is not None:  # Its database may be half reset, or lie aside.
+    if damage is not None:  # Its database may be half reset, or set aside.
         raise OSError(errno.EIO, damage)
     write_reset(state_dir, reset)
 

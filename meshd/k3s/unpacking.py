@@ -44,7 +44,7 @@ async def unpack(
     Args:
         settings: what this machine is for.
         paths: k3s'.
-        state_dir: meshd's; a note lies there until all is on the disk.
+        state_dir: meshd's; a note stays there until all is on the disk.
         held: how k3s is.
         task_status: is told when k3s may be started.
     """

@@ -32,7 +32,7 @@ class Guardian:
     """Decides when the address must leave this node. Pure; times are seconds of one clock.
 
     Args:
-        node_name: ours, as it stands in the Lease.
+        node_name: ours, as it is in the Lease.
         lease_duration_s: after which a holder that renews is the only one.
     """
 
@@ -127,7 +127,7 @@ async def remove_address(address: str) -> list[str]:
         try:
             await run_ip(address, "address", "del", str(single), "dev", name)
         except OSError:
-            if name in have_it():  # Else kube-vip took it off meanwhile.
+            if name in have_it():  # Otherwise kube-vip took it off meanwhile.
                 raise
         else:
             removed.append(name)

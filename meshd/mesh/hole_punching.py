@@ -8,7 +8,7 @@ section 3.5, simultaneous open). That needs boxes that keep ports, or firewalls 
     answers, 18 bytes    likewise; port 0: its ports are changed, so it cannot work
     says when, 1 byte    dial now; the asker does so half a round trip later
 
-Invariant: two nodes make one connection at a time, also if both ask at once. Of two, each end could
+Invariant: two nodes make one connection at a time, even if both ask at once. Of two, each end could
 keep the other one.
 """
 

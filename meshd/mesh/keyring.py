@@ -1,8 +1,8 @@
-"""The keyring: all secrets that the token ever stood for, and whom they let in.
+"""The keyring: all secrets that the token ever stood for, and which nodes they let in.
 
-Invariant: once there is a roll, who is off it gets a link with the newest token alone, or with one
-that was made from it for some machines. Secrets leave this module sealed, or as keys that follow
-from them.
+Invariant: once there is a roll, a node that is not on it gets a link with the newest token alone,
+or with one that was made from it for some machines. Secrets leave this module sealed, or as keys
+that follow from them.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from roles.limits import LIMITS_BYTES, TOKEN, Given, Limits, Over
 from roles.roll import COPIES_MAX, Copies, Roll, mark_of, to_sign
 
 _SECRET_BYTES = 32
-_ONCE = bytes(12)  # A nonce: what encrypts is made anew with each secret, and encrypts one text.
+_ONCE = bytes(12)  # A nonce: what encrypts is made afresh with each secret, and encrypts one text.
 
 
 class Keyring(Sequence[NetworkKeys]):
@@ -106,7 +106,7 @@ class Keyring(Sequence[NetworkKeys]):
         return _ticket_key(self._network.secret).sign(to_sign(self._me))
 
     def follow(self, roll: Roll | None, copies: Sequence[Copies], given: Given = ()) -> None:
-        """Let in who belongs by this roll, and take the secrets that came with it."""
+        """Let in the nodes that belong by this roll, and take the secrets that came with it."""
         self._roll, self._given = roll, given
         if self.is_guest:
             self._come_in(value[LIMITS_BYTES:] for node, value in given if node == self._me)
@@ -114,7 +114,7 @@ class Keyring(Sequence[NetworkKeys]):
             return
         newest = next((one for one in self._candidates(copies) if _fits(one, roll)), None)
         if newest is not None:
-            if self.is_guest:  # It is on the roll, and who gave it the secret before is forgotten.
+            if self.is_guest:  # It is on the roll, and the secret's earlier giver is forgotten.
                 self._end_limits(newest)
             known = dict.fromkeys((newest, *_older(newest, copies), *self._secrets))
             self._use(tuple(known))
@@ -136,13 +136,13 @@ class Keyring(Sequence[NetworkKeys]):
         self._use((secret,))
 
     def admits(self, peer: NodeId, used: NetworkKeys | None) -> bool:
-        """Whether `peer`, who proved to hold `used`, belongs to the network."""
+        """Whether `peer`, which proved that it holds `used`, belongs to the network."""
         return self.over(peer, used) is None
 
     def over(self, peer: NodeId, used: NetworkKeys | None) -> Over | None:
         """Return why what `peer` proved to hold lets it in no longer; None if it does."""
         if self.is_guest or (self._roll is not None and self._roll.names(peer)):
-            return None  # Who can prove a guest's key is a member.
+            return None  # A node that can prove a guest's key is a member.
         limits = used.limits if used is not None else None
         newest = self._keys[0] if limits is None else self._keys[0].limited(limits)
         if self._roll is not None and not (self._is_current and used == newest):
@@ -172,7 +172,7 @@ class Keyring(Sequence[NetworkKeys]):
     def towards(self, peer: NodeId) -> Sequence[NetworkKeys]:
         """Return the keys for a dial, the one to prove with first.
 
-        Who was away when the token was replaced knows older ones alone.
+        A node that was away when the token was replaced knows only older ones.
         """
         at = self._tried.get(peer, 0) % len(self._keys)
         return (*self._keys[at:], *self._keys[:at])
@@ -180,7 +180,7 @@ class Keyring(Sequence[NetworkKeys]):
     def refused(self, peer: NodeId) -> bool:
         """Note that a peer did not know the key of a dial; whether the next is made with another.
 
-        So it is for those who stay.
+        So it is for those that stay.
         """
         if self._roll is None or not self._roll.names(peer):
             return False
@@ -234,7 +234,7 @@ class Keyring(Sequence[NetworkKeys]):
         if self._sealing_key is None:
             return
         for one in sealed:
-            with suppress(ValueError):  # Whoever wrote that is no honest server.
+            with suppress(ValueError):  # No honest server wrote that.
                 text = unseal(one, recipient=self._me, sealing_key=self._sealing_key, name=TOKEN)
                 yield bytes.fromhex(text)
 

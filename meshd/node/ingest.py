@@ -171,7 +171,7 @@ class EntriesRead:
                 self.people_changed = True
 
     def take(self, entry: Entry) -> list[Learn | Note]:
-        """Take in a register that is new to this node, and lawful."""
+        """Take in a register that is new to this node, and allowed."""
         self.dates.sign(entry.author, entry.stamp_ms)
         known = self.directory.find(entry.author)
         if known is not None and known.is_silent:  # It wrote this when it had lost its link to us.

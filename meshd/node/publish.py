@@ -1,6 +1,6 @@
 """This node's own registers: written when their content changes, and not more often than needed.
 
-Invariant: what stands in the ledger is written again only if it differs, so an idle network writes
+Invariant: what is in the ledger is written again only if it differs, so an idle network writes
 nothing.
 """
 

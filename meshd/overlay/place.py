@@ -1,4 +1,4 @@
-"""This node's address on the overlay, as it lies on the disk: one for life, over every restart.
+"""This node's address on the overlay, as it is on the disk: one for life, over every restart.
 
 k3s' gate reads it, too: at boot the device has to be there before k3s, and before the daemon.
 """

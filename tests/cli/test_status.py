@@ -37,7 +37,7 @@ WAITING_TABLE = """\
 The machines look for one another.
 1 machine is here, and 3 must agree.
 
-network  oak-7f3a9c12   3 machines must agree on who starts the cluster, of at most 5
+network  oak-7f3a9c12   3 machines must agree on which one starts the cluster, of at most 5
 node     n1   role undecided   up 5m11s
 phase    discovering
 waiting  2 of 3 voters seen (n1, n2): one more machine must be reachable

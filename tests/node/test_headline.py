@@ -59,7 +59,7 @@ def test_a_formed_cluster_says_what_it_can_lose_then_what_it_lost() -> None:
     for seen_from in (left, worker):
         assert told(status_in(world, seen_from)) == ("wait", off, works), "a worker takes its place"
     down(world, third)
-    title = "The cluster stands still: it has 1 of 3 servers, and needs 2."
+    title = "The cluster is stalled: it has 1 of 3 servers, and needs 2."
     assert told(status_in(world, left))[:2] == ("bad", title)
     assert names(world, lost) in told(status_in(world, worker))[2]
 
@@ -197,7 +197,7 @@ def test_a_stopped_meshd_counts_for_a_majority_only_on_a_server() -> None:
     found = told(changed(status, {b: "failed", c: "left"}))
     assert found == ("bad", f"{b} is off, or cut off.", works)
     title = headline_of(changed(status, {b: "failed", c: "failed", w: "left"})).title
-    assert title == "The cluster stands still: it has 1 of 3 servers, and needs 2."
+    assert title == "The cluster is stalled: it has 1 of 3 servers, and needs 2."
 
 
 def test_a_stopped_meshd_hides_no_error_and_not_what_can_be_lost() -> None:

@@ -59,7 +59,7 @@ class Trials:
     held: dict[Probe, PortTrial] = field(default_factory=dict)
 
     def due(self, wanted: Collection[Probe], now: float) -> list[Probe]:
-        """Return what is to be tried now; what is not wanted any more is forgotten."""
+        """Return what is to be tried now; what is no longer wanted is forgotten."""
         self.held = {probe: self.held.get(probe, PortTrial(now)) for probe in wanted}
         return [probe for probe, trial in self.held.items() if trial.due <= now]
 

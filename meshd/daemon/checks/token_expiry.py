@@ -13,7 +13,7 @@ from roles import Finding
 def refuse_expired_token(network: Network, *, wall_ms: int) -> None:
     """Keep a machine that is new to the network from joining with an expired token.
 
-    For machines without an identity: one that has joined before goes on with its token.
+    For machines without an identity: one that has joined before keeps its token.
 
     Raises:
         ConfigError: the token's last day is over, by a clock that was set.
