@@ -15,8 +15,11 @@ from meshd.holder import lease
 from meshd.holder.processes import K3S_NAMES, Record, programs, read_json
 
 LOOK_S = 0.1
-ANSWER_S = 2.0
-"""How long one answer may take; lost packets are sent again after 1 s."""
+ACCEPTED_S = 2.0
+"""How long the kernel there may take for the connection; lost packets are sent again after 1 s."""
+
+ANSWER_S = 10.0
+"""How long k3s there may take then: on a slow machine it is busy with its own start."""
 
 
 def is_early(order: Record) -> bool:
@@ -49,16 +52,19 @@ def _may_begin(folder: Path, order: Record) -> bool:
 def _answers(url: str) -> bool:
     """Whether a k3s hands out its authority, which one that joins asks for first."""
     import http.client  # noqa: PLC0415  (the supervisor, of which this is a copy, stays small)
+    import socket  # noqa: PLC0415
     import ssl  # noqa: PLC0415
 
     server = urlsplit(url)
     # Anybody may say that it is there: k3s itself proves who it is.
     context = ssl._create_unverified_context()  # noqa: S323, SLF001
     assert server.hostname is not None
-    connection = http.client.HTTPSConnection(
-        server.hostname, server.port, timeout=ANSWER_S, context=context
-    )
+    connection = http.client.HTTPSConnection(server.hostname, server.port, context=context)
     try:
+        with socket.create_connection((connection.host, connection.port), ACCEPTED_S) as plain:
+            plain.settimeout(ANSWER_S)
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            connection.sock = context.wrap_socket(plain, server_hostname=server.hostname)
         connection.request("GET", "/cacerts")
         return connection.getresponse().status == http.client.OK
     except (OSError, http.client.HTTPException):

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 
+from meshd.holder import joining as holders_joining
 from meshd.holder import lease
 from meshd.k3s.credentials import prepare_secrets
 from meshd.k3s.launch import Launch
 from tests.k3s.fake_api import FakeApi, serving
 from tests.k3s.supervised import Bench, until
 from tests.k3s.test_fuse import from_now, shorten
+from tests.patience import PATIENCE_S
 
 
 @pytest.fixture
@@ -47,6 +50,19 @@ async def test_it_begins_as_soon_as_that_server_answers(bench: Bench, first: Fak
     assert bench.started == []
     first.stage = "supervisor"
     await until(lambda: bench.started == [pid])
+
+
+def test_a_server_that_has_accepted_the_connection_may_answer_late(
+    first: FakeApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def late(*_: object) -> tuple[int, str]:
+        time.sleep(0.3)
+        return 200, "its authority"
+
+    monkeypatch.setattr(first, "answer", late)
+    monkeypatch.setattr(holders_joining, "ACCEPTED_S", 0.1)
+    monkeypatch.setattr(holders_joining, "ANSWER_S", PATIENCE_S)
+    assert holders_joining._answers(f"https://127.0.0.1:{first.port}")
 
 
 async def test_it_goes_by_the_newest_order(bench: Bench, first: FakeApi) -> None:
