@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import re
+import select
+import socket
 import ssl
 from base64 import b64encode
-from collections.abc import Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from http import HTTPStatus
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 from urllib.parse import urlsplit
 
 import h11
@@ -33,6 +35,8 @@ _PIECE_BYTES = 64 << 10
 # Lines of /readyz (Kubernetes, "API health endpoints").
 _FAILED_CHECK = re.compile(r"^\[-\]", re.MULTILINE)
 _ETCD_CHECK = re.compile(r"^\[-\]etcd", re.MULTILINE)
+
+_Result = TypeVar("_Result")
 
 
 def trusting(authority: Path) -> ssl.SSLContext:
@@ -92,7 +96,8 @@ class Client:
     """Asks one server over a connection that it keeps, one question after the other.
 
     k3s is asked every few seconds for ever, and a general client costs twice as much for each
-    question as HTTP (h11) and TLS (Trio) themselves.
+    question as HTTP (h11) and TLS themselves. Trio's stream for TLS takes several turns of the loop
+    for each, and the socket one.
 
     Args:
         base: URL of the server.
@@ -106,9 +111,10 @@ class Client:
         self._always = [("Host", place.netloc), ("User-Agent", "meshd")]
         self._context = context
         self._turn = trio.Lock()
-        self._stream: trio.SSLStream[trio.SocketStream] | None = None
+        self._sock: ssl.SSLSocket | None = None
         self._http = h11.Connection(h11.CLIENT)
         self._used_at = 0.0
+        self._unbroken_bytes = 0
 
     async def request(
         self,
@@ -129,15 +135,14 @@ class Client:
             sent.append(("Content-Length", str(len(content))))
         async with self._turn:
             try:
-                stream = await self._connected(within_s)
+                sock = await self._connected(within_s)
                 question = h11.Request(method=method, target=path, headers=sent)
                 parts = (question, h11.Data(data=content), h11.EndOfMessage())
-                with trio.fail_after(within_s):
-                    await stream.send_all(b"".join(self._http.send(part) or b"" for part in parts))
-                return await self._answer(stream, within_s)
+                await self._send(sock, parts, within_s)
+                return await self._answer(sock, within_s)
             except trio.TooSlowError as error:
                 raise TooLate(self.base) from error
-            except (trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError) as error:
+            except (OSError, trio.ClosedResourceError, h11.ProtocolError) as error:
                 raise NoAnswer(self.base) from error
             finally:
                 if self._http.our_state is not h11.IDLE:  # It was cut short, or is the last one.
@@ -145,45 +150,63 @@ class Client:
 
     async def aclose(self) -> None:
         """Drop the connection."""
-        stream, self._stream = self._stream, None
-        if stream is not None:
-            await trio.aclose_forcefully(stream)
+        sock, self._sock = self._sock, None
+        if sock is not None:
+            trio.lowlevel.notify_closing(sock)
+            sock.close()
 
-    async def _connected(self, within_s: float) -> trio.SSLStream[trio.SocketStream]:
+    async def _connected(self, within_s: float) -> ssl.SSLSocket:
         """Return the connection, or a new one if the server may have closed it."""
         now = trio.current_time()
         is_old = now - self._used_at > _KEEP_ALIVE_S
         self._used_at = now
-        if self._stream is not None:
-            if not is_old and not self._stream.transport_stream.socket.is_readable():
-                return self._stream
+        if self._sock is not None:
+            if not is_old and not _is_readable(self._sock):
+                return self._sock
             await self.aclose()
         self._http = h11.Connection(h11.CLIENT)
         try:
             with trio.move_on_after(within_s) as connecting:
-                plain = await trio.open_tcp_stream(self._host, self._port)
+                stream = await trio.open_tcp_stream(self._host, self._port)
             if connecting.cancelled_caught:
                 raise NotAccepted(self.base)
-            self._stream = trio.SSLStream(
-                plain, self._context, server_hostname=self._host, https_compatible=True
-            )
+            with socket.socket(fileno=stream.socket.detach()) as plain:
+                plain.setblocking(False)
+                sock = self._sock = self._context.wrap_socket(
+                    plain, server_hostname=self._host, do_handshake_on_connect=False
+                )
             with trio.fail_after(within_s):
-                await self._stream.do_handshake()
-        except (OSError, trio.BrokenResourceError) as error:
+                await _done(sock, sock.do_handshake)
+        except OSError as error:
             await self.aclose()
             raise NotReached(self.base) from error
         except BaseException:
             await self.aclose()
             raise
-        return self._stream
+        return sock
 
-    async def _answer(self, stream: trio.SSLStream[trio.SocketStream], within_s: float) -> Reply:
+    async def _send(self, sock: ssl.SSLSocket, parts: Iterable[h11.Event], within_s: float) -> None:
+        left = b"".join(self._http.send(part) or b"" for part in parts)
+        with trio.fail_after(within_s):
+            while left:
+                left = left[await _done(sock, sock.send, left) :]
+
+    async def _receive(self, sock: ssl.SSLSocket, within_s: float) -> None:
+        """Take in the next piece. A long answer lets other tasks have their turn in between."""
+        with trio.fail_after(within_s):
+            piece = await _done(sock, sock.recv, _PIECE_BYTES)
+        self._http.receive_data(piece)
+        self._unbroken_bytes += len(piece)
+        if self._unbroken_bytes > _PIECE_BYTES:
+            self._unbroken_bytes = 0
+            await trio.lowlevel.checkpoint()
+
+    async def _answer(self, sock: ssl.SSLSocket, within_s: float) -> Reply:
         status, content = 0, []
         while True:
             match self._http.next_event():
                 case h11.NEED_DATA:
-                    with trio.fail_after(within_s):
-                        self._http.receive_data(bytes(await stream.receive_some(_PIECE_BYTES)))
+                    await self._receive(sock, within_s)
                 case h11.Response(status_code=status):
                     pass
                 case h11.Data(data=data):
@@ -194,6 +217,25 @@ class Client:
                     return Reply(status, b"".join(content))
                 case _:  # Such as a hint that comes before the answer.
                     pass
+
+
+async def _done(sock: ssl.SSLSocket, step: Callable[..., _Result], *given: object) -> _Result:
+    """Return what comes of a step of TLS; it is tried again when the socket is ready for it."""
+    await trio.lowlevel.checkpoint_if_cancelled()
+    while True:
+        try:
+            return step(*given)
+        except ssl.SSLWantReadError:
+            wait = trio.lowlevel.wait_readable
+        except ssl.SSLWantWriteError:
+            wait = trio.lowlevel.wait_writable
+        await wait(sock)
+
+
+def _is_readable(sock: socket.socket) -> bool:
+    asked = select.poll()
+    asked.register(sock, select.POLLIN)
+    return bool(asked.poll(0))
 
 
 def as_user(name: str, password: str) -> dict[str, str]:

@@ -73,18 +73,16 @@ class WatchingClient(Client):
             NoAnswer: it was refused, broke off, or was silent for too long.
         """
         try:
-            stream = await self._connected(ANSWER_MAX_S)
+            sock = await self._connected(ANSWER_MAX_S)
             parts = (
                 h11.Request(method="GET", target=path, headers=self._always),
                 h11.EndOfMessage(),
             )
-            with trio.fail_after(ANSWER_MAX_S):
-                await stream.send_all(b"".join(self._http.send(part) or b"" for part in parts))
+            await self._send(sock, parts, ANSWER_MAX_S)
             rest = b""
             while not isinstance(event := self._http.next_event(), h11.EndOfMessage):
                 if event is h11.NEED_DATA:
-                    with trio.fail_after(silence_s):
-                        self._http.receive_data(bytes(await stream.receive_some()))
+                    await self._receive(sock, silence_s)
                 elif isinstance(event, h11.Data) and len(rest) < _LINE_BYTES_MAX:
                     *whole, rest = (rest + event.data).split(b"\n")
                     for line in whole:
@@ -93,7 +91,7 @@ class WatchingClient(Client):
                     raise NoAnswer(self.base)
             if self._http.our_state is h11.DONE and self._http.their_state is h11.DONE:
                 self._http.start_next_cycle()
-        except (trio.TooSlowError, trio.BrokenResourceError, h11.ProtocolError) as error:
+        except (trio.TooSlowError, OSError, h11.ProtocolError) as error:
             raise NoAnswer(self.base) from error
         finally:
             if self._http.our_state is not h11.IDLE:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 _MANIFEST_ENDINGS = frozenset({".json", ".yaml", ".yml"})
@@ -10,7 +11,7 @@ _MANIFEST_ENDINGS = frozenset({".json", ".yaml", ".yml"})
 AGENT_PORT = 6444  # Of the load balancer inside a k3s agent, on 127.0.0.1.
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(frozen=True, kw_only=True)
 class K3sPaths:
     """k3s' folders. The defaults are k3s' own (docs.k3s.io, "Configuration Options").
 
@@ -24,32 +25,32 @@ class K3sPaths:
     data_dir: Path = Path("/var/lib/rancher/k3s")
     binary: Path | None = None
 
-    @property
+    @cached_property
     def config(self) -> Path:
         return self.config_dir / "config.yaml"
 
-    @property
+    @cached_property
     def drop_in(self) -> Path:
         return self.config_dir / "config.yaml.d" / "50-meshd.yaml"
 
-    @property
+    @cached_property
     def kubeconfig(self) -> Path:
         return self.config_dir / "k3s.yaml"
 
-    @property
+    @cached_property
     def node_password(self) -> Path:
         """What proves to the servers that this machine is the Node of its name."""
         return self.config_dir.parent / "node" / "password"
 
-    @property
+    @cached_property
     def server(self) -> Path:
         return self.data_dir / "server"
 
-    @property
+    @cached_property
     def agent(self) -> Path:
         return self.data_dir / "agent"
 
-    @property
+    @cached_property
     def agent_certificate(self) -> Path:
         """What an agent is given once it was let in."""
         return self.agent / "client-kubelet.crt"
@@ -62,49 +63,49 @@ class K3sPaths:
         except OSError:  # Of the disk: the code that needs it says so.
             return True
 
-    @property
+    @cached_property
     def tls(self) -> Path:
         return self.server / "tls"
 
-    @property
+    @cached_property
     def manifests(self) -> Path:
         return self.server / "manifests"
 
-    @property
+    @cached_property
     def kube_vip(self) -> Path:
         """meshd's manifest of kube-vip, where one does for all servers."""
         return self.manifests / "meshd-kube-vip.yaml"
 
-    @property
+    @cached_property
     def kube_vip_pod(self) -> Path:
         """meshd's manifest of kube-vip on this machine alone."""
         return self.agent / "pod-manifests" / "meshd-kube-vip.yaml"
 
-    @property
+    @cached_property
     def kube_vip_ended(self) -> Path:
         """What either was, until nothing is left of it: the cluster has no virtual address."""
         return self.server / "meshd-kube-vip-ended.yaml"
 
-    @property
+    @cached_property
     def database(self) -> Path:
         return self.server / "db" / "etcd"
 
-    @property
+    @cached_property
     def tombstone(self) -> Path:
         """By this file k3s knows that its member was taken out of etcd: it joins as a new one."""
         return self.database / "tombstone"
 
-    @property
+    @cached_property
     def reset_flag(self) -> Path:
         """By this file k3s knows that etcd's membership was reset, or that it had begun to."""
         return self.server / "db" / "reset-flag"
 
-    @property
+    @cached_property
     def etcd_log(self) -> Path:
         """etcd's write-ahead log: the folder that makes k3s start etcd whatever its flags say."""
         return self.database / "member" / "wal"
 
-    @property
+    @cached_property
     def sqlite(self) -> Path:
         return self.server / "db" / "state.db"
 

@@ -10,6 +10,7 @@ import errno
 import json
 import os
 import sys
+import time
 from pathlib import Path
 from typing import Protocol
 
@@ -28,6 +29,10 @@ _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 _LOG_BYTES_AT_ONCE = 64 << 10
 VARIABLES = frozenset(map(str, FILES))
 """Files that k3s does not read itself: what they say comes with the order."""
+
+_FILES = ("running", "order", "report", "lease")
+SETTLED_NS = 2_000_000_000
+"""A file that is younger may be changed again and keep its time: some disks count in seconds."""
 
 _SERVICE = {
     "systemd": ("systemctl", "--no-block", "{verb}", "meshd-k3s.service"),
@@ -67,7 +72,7 @@ class HostInit(Protocol):
         """
 
     def look(self) -> Held:
-        """Return how k3s is; costs two small reads."""
+        """Return how k3s is; files are read only if they have changed."""
 
     def new_lines(self) -> list[str]:
         """Return what k3s wrote since the last call, at most 64 KiB."""
@@ -100,6 +105,9 @@ class OwnProcess:
         self._pace: dict[str, object] = {"back_off_s": back_off_s, "grace_s": grace_s}
         self._log = folder / "k3s.log"
         self._log_from = processes.size_of(self._log)
+        self._files = [str(folder / f"{name}.json") for name in _FILES]
+        # When they were changed, the process that ran, and what was made of that.
+        self._last: tuple[tuple[int, ...], processes.Record | None, Held] | None = None
 
     async def ensure(self, launch: Launch, *, replaces: int | None = None) -> None:
         held = self.look()
@@ -139,9 +147,20 @@ class OwnProcess:
         await self._order({"incarnation": f"{cluster}/stopped"} | nothing | self._pace)
 
     def look(self) -> Held:
+        changed = tuple(map(_changed_ns, self._files))
+        if self._last is not None and self._last[0] == changed:
+            _, running, held = self._last
+            if running is None or processes.is_alive(running):
+                return held
+        is_settled = time.time_ns() - max(changed) > SETTLED_NS
         running = processes.read_json(self._folder / "running.json")
         if running is not None and not processes.is_alive(running):
             running = None
+        held = self._read(running)
+        self._last = (changed, running, held) if is_settled else None
+        return held
+
+    def _read(self, running: processes.Record | None) -> Held:
         order = processes.read_json(self._folder / "order.json")
         report = processes.read_json(self._folder / "report.json") or {}
         told = order is not None and report.get("incarnation") == order["incarnation"]
@@ -236,3 +255,10 @@ class OwnProcess:
         if result.returncode != 0:
             name = " ".join(command) if self._service is not None else "the supervisor of k3s"
             raise OSError(errno.EIO, f"{name} ended with {result.returncode}")
+
+
+def _changed_ns(file: str) -> int:
+    try:
+        return os.stat(file).st_ctime_ns  # noqa: PTH116 - Many times at each look.
+    except FileNotFoundError:
+        return 0

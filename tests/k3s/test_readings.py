@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import trio
+import trio.testing
 import yaml
 from structlog.testing import capture_logs
 
@@ -356,9 +357,8 @@ async def test_a_worker_judges_the_virtual_address_only_once_the_cluster_answers
     assert found == ["", "", "", "silent"]
 
 
-@pytest.mark.usefixtures("autojump_clock")
 async def test_a_server_that_accepts_a_connection_is_late_and_not_behind_a_firewall(
-    paths: K3sPaths, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: trio.testing.MockClock, paths: K3sPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def dropped(*_: object) -> None:
         await trio.sleep_forever()

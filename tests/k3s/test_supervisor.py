@@ -13,6 +13,7 @@ import pytest
 import trio
 
 from meshd.holder import PROGRAM, processes, supervisor
+from meshd.k3s import service
 from meshd.k3s.service import OwnProcess
 from tests.k3s.supervised import Bench, is_alive, until
 from tests.patience import PATIENCE_S
@@ -27,6 +28,22 @@ async def test_k3s_that_fails_is_started_again_and_its_last_words_are_kept(bench
     assert (last.code, last.signal) == (3, None)
     assert last.lines[-1] == 'level=fatal msg="last line"'
     assert len(bench.started) >= 3
+
+
+def test_files_are_read_again_only_if_they_changed_and_the_end_of_k3s_is_seen(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    host = OwnProcess(tmp_path)
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as k3s:
+        running = processes.record_of(k3s.pid) | {"incarnation": "c1/server"}
+        processes.write_json(tmp_path / "running.json", running)
+        monkeypatch.setattr(service, "SETTLED_NS", float("inf"))
+        assert host.look() is not host.look(), "a young file may change and keep its time"
+        monkeypatch.setattr(service, "SETTLED_NS", float("-inf"))
+        assert host.look() is host.look()
+        processes.write_json(tmp_path / "order.json", {"incarnation": "c1/agent"})
+        assert (host.look().pid, host.look().incarnation) == (k3s.pid, "c1/agent")
+    assert host.look().pid is None
 
 
 async def test_k3s_that_ends_well_is_started_again_too(bench: Bench) -> None:

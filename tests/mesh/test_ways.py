@@ -127,10 +127,9 @@ async def test_a_large_card_alone_is_nothing_to_speak_of(lan: Lan, nursery: trio
         node.process.terminate()
 
 
-@pytest.mark.usefixtures("autojump_clock")
 @pytest.mark.parametrize(("passes", "late_s"), [(1500, 5.0), (1400, 0.0), (1400, 5.0)])
 async def test_a_machine_that_answers_late_is_not_taken_for_a_narrow_way(
-    nursery: trio.Nursery, passes: int, late_s: float
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, passes: int, late_s: float
 ) -> None:
     keys = [derive_keys(network_of(SECRET))]
 
