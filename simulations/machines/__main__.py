@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from pathlib import Path
 
@@ -9,7 +10,7 @@ import click
 
 from meshd.errors import MeshdError
 from simulations.lab.progress import Checklist
-from simulations.machines import cluster, factory, figures
+from simulations.machines import cluster, factory, figures, shares
 from simulations.machines.agent import Silent
 from simulations.machines.clock import usual_pace
 from simulations.machines.image import make_image
@@ -93,6 +94,25 @@ def show_figures(seconds: int) -> None:
     for event in ("claim_decided", "start_decided", "cluster_formed"):
         when = [f"{min(found):.0f}" for one in on if (found := figures.moments(one, event))]
         click.echo(f"{event}: {', '.join(when) or 'not'} s after power-on")
+
+
+@machines.command("shares")
+@click.argument("package", type=click.Path(exists=True, path_type=Path))
+@click.option("--k3s", type=click.Path(exists=True, path_type=Path), help="A real one.")
+@click.option("--seconds", default=120, help="For so long it is idle, by its own clock.")
+@click.option("--pace", type=click.FloatRange(0.01, 1), help="Of its clock, beside this one's.")
+def show_shares(package: Path, *, k3s: Path | None, seconds: int, pace: float | None) -> None:
+    """Measure meshd's share of the processor on a machine of its own, which is removed then."""
+    rack = Rack(f"shares{os.getpid()}")
+    try:
+        rack.make(pace or usual_pace(1))
+        image = rack.folder / "image"
+        make_image(make_system(), factory.recipe(package, servers=1, k3s=k3s), image)
+        machine = rack.add(image, Hardware(number=1))
+        for line in shares.measure(machine, rack.lan.clock, idle_s=seconds):
+            click.echo(line)
+    finally:
+        rack.remove()
 
 
 @machines.command()

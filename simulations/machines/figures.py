@@ -13,10 +13,10 @@ from simulations.machines.machine import EmulatedMachine
 
 _GROUPS = "/sys/fs/cgroup/system.slice"
 _READ = (
-    "cut -d ' ' -f 1 /proc/uptime; "
-    f"for unit in meshd meshd-k3s; do awk '/^usage_usec/{{print $2 / 1000000}}' "
-    f"{_GROUPS}/$unit.service/cpu.stat 2>/dev/null || echo 0; done"
+    "read -r up _ </proc/uptime; echo $up; for unit in meshd meshd-k3s; do "
+    f"read -r _ used <{_GROUPS}/$unit.service/cpu.stat || used=0; echo $used; done"
 )
+"""The shell does it all itself: each further program would load the machine."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -43,7 +43,7 @@ class Load:
 def load(machine: EmulatedMachine) -> Load:
     """Return what was used so far."""
     uptime, meshd, k3s = map(float, machine.say(_READ).split())
-    return Load(uptime_s=uptime, meshd_s=meshd, k3s_s=k3s)
+    return Load(uptime_s=uptime, meshd_s=meshd / 1e6, k3s_s=k3s / 1e6)
 
 
 def moments(machine: EmulatedMachine, event: str) -> list[float]:

@@ -14,6 +14,7 @@ import msgspec
 
 from meshd.errors import MeshdError
 from meshd.host.programs import module
+from simulations.lab.gauges import cpu_s
 from simulations.lab.shell import run
 from simulations.machines import agent, monitor, programs
 from simulations.machines.agent import CommandEnd, Silent
@@ -84,6 +85,11 @@ class EmulatedMachine:
     def runs(self) -> bool:
         """Whether it has power."""
         return programs.number_of(self._lan.namespace, self._qemu) is not None
+
+    def host_s(self) -> float:
+        """Return how much of the host's processor time it has had since it was switched on."""
+        pid = programs.number_of(self._lan.namespace, self._qemu)
+        return 0.0 if pid is None else cpu_s(pid)
 
     @property
     def console(self) -> Path:
