@@ -287,8 +287,8 @@ METRICS: tuple[Metric, ...] = (
     Metric(
         name="meshd_event_loop_lag_seconds",
         kind="gauge",
-        help="How late a timer of the event loop was, the worst of the last one to two minutes; "
-        "it is looked at every two seconds.",
+        help="How late a timer of the event loop was, the worst of the last one to two minutes. "
+        "It is looked at every two seconds, on a slow machine more seldom.",
         read=lambda of: _one(of.tally.lag.worst_s),
     ),
 )

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import gc
 import os
+from collections.abc import Iterator
 
 import pytest
 from hypothesis import HealthCheck, settings
 from xdist.remote import Producer
 from xdist.scheduler import LoadFileScheduling
 from xdist.workermanage import WorkerController
+
+from meshd.host import speed
 
 COMPUTES, WAITS = "tests/model/", ("tests/lab/", "tests/standin/")
 
@@ -41,6 +44,15 @@ class Units(LoadFileScheduling):  # type: ignore[misc] # xdist has no types.
 @pytest.hookimpl(optionalhook=True)
 def pytest_xdist_make_scheduler(config: pytest.Config, log: Producer) -> Units:
     return Units(config, log)
+
+
+@pytest.fixture(autouse=True, scope="session")
+def fast_machine() -> Iterator[None]:
+    """Tests count looks, and they count the same on a slow machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(speed, "_work", lambda: 0.0)
+        speed.stretch.cache_clear()
+        yield
 
 
 def pytest_collection_finish() -> None:

@@ -14,6 +14,7 @@ import trio
 
 from meshd.api import ResetWanted
 from meshd.daemon.drive import Log
+from meshd.daemon.rest import rest
 from meshd.errors import MeshdError
 from meshd.firewall import API_PORT
 from meshd.host.interfaces import own_interfaces, read_interfaces
@@ -47,7 +48,7 @@ async def follow_moves(
     since, begun = trio.current_time(), False
     beside: frozenset[str] | None = None  # What it had together with the old address, if seen.
     while True:
-        await trio.sleep(LOOK_EVERY_S)
+        await rest(LOOK_EVERY_S)
         move = moved_alone(node().directory, node().standing)
         if move != seen:
             seen, since, begun = move, trio.current_time(), False

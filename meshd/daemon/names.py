@@ -12,6 +12,7 @@ import trio
 from meshd.config import Settings
 from meshd.contracts import EventSink
 from meshd.daemon.drive import Driver
+from meshd.daemon.rest import rest
 from meshd.host.hosts_file import FILE, put_names
 from meshd.node import Node
 from meshd.node.former_selves import names_of
@@ -30,7 +31,7 @@ async def keep_names(settings: Settings, driver: Driver[Node], events: EventSink
         names = names_of(driver.node.directory)
         if names:  # Before its first turn the node knows nobody: what is there stays.
             await driver.situation.report("names", await _put(names), events)
-        await trio.sleep(LOOK_S)
+        await rest(LOOK_S)
     await _put({})
 
 

@@ -5,17 +5,20 @@ from __future__ import annotations
 import trio
 
 from meshd.contracts import EventSink
+from meshd.daemon.rest import rest
 from meshd.events import TimeObserved
 from meshd.host.time_sync import built_ms, is_synchronised
+from meshd.node.clocks import UNSET_WAIT_S
 
 LOOK_S = 10.0
 
 
 async def watch_own_clock(events: EventSink) -> None:
     """Tell the node every ten seconds until a time server has set the clock; then once more."""
+    k3s_waits_until = trio.current_time() + UNSET_WAIT_S
     while True:
         found = TimeObserved(synchronised=is_synchronised(), built_ms=built_ms())
         await events.send(found)
         if found.synchronised:
             return
-        await trio.sleep(LOOK_S)
+        await (trio.sleep if trio.current_time() < k3s_waits_until else rest)(LOOK_S)

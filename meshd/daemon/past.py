@@ -8,7 +8,9 @@ import trio
 
 from ledger import Moment
 from meshd.daemon.drive import Driver
+from meshd.daemon.rest import next_look
 from meshd.daemon.screen import Screen
+from meshd.host.speed import stretch
 from meshd.node import Node
 from meshd.past import Diary
 from meshd.picture import build_picture
@@ -44,9 +46,9 @@ async def keep_past(
             if not await trio.to_thread.run_sync(store.past.append, rows):
                 diary = Diary()  # The next row is the whole picture.
             driver.history_grew.unpark_all()
-        await trio.sleep(max(SPACING_S, min(REST * took_s, SPACING_MAX_S)))
+        await trio.sleep(max(SPACING_S * stretch(), min(REST * took_s, SPACING_MAX_S)))
         if picture["headline"]["tone"] == "wait":
             continue  # Time alone may make it an alarm.
-        with trio.move_on_after(AGAIN_S):
+        with trio.move_on_at(next_look(AGAIN_S)):
             if driver.turns == turns:
                 await driver.turned.park()

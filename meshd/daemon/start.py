@@ -42,6 +42,7 @@ from meshd.daemon.operations import Operations
 from meshd.daemon.overlay import Overlay
 from meshd.daemon.own_clock import watch_own_clock
 from meshd.daemon.past import keep_past
+from meshd.daemon.rest import next_look
 from meshd.daemon.screen import Screen
 from meshd.daemon.service import keep_told
 from meshd.daemon.status_log import StatusLog
@@ -420,7 +421,7 @@ async def _watch_health(
         for line in status_log.lines(driver.node.waiting_for, driver.node.health, read_instant()):
             getattr(opened.log, line.level)(line.event, **line.fields)
         opened.daemon_log.flush()
-        due = trio.current_time() + HEALTH_INTERVAL_S
+        due = next_look(HEALTH_INTERVAL_S)
         await trio.sleep_until(due)
         opened.tally.lag.note(trio.current_time() - due, read_instant())
 

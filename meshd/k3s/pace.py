@@ -70,6 +70,8 @@ def pause_s(
     obstacle: Wait | None,
     unchanged_s: float,
     pace: Pace,
+    *,
+    stretch: int = 1,
 ) -> float:
     """Return how long to wait for another order before the next look.
 
@@ -79,10 +81,13 @@ def pause_s(
         obstacle: what has to be waited for.
         unchanged_s: since when neither changed.
         pace: of k3s on this machine.
+        stretch: how many times longer pauses are on this machine.
     """
     least_s = _least_s(order, said, obstacle, unchanged_s)
-    # One that was ready and is not concerns all others, and its virtual address.
-    return least_s if said.was_ready else pace.rest_s(least_s)
+    if said.was_ready:  # And is not: that concerns all others, and its virtual address.
+        return least_s
+    most_s = max(SLOW_S, 2 * least_s)
+    return pace.rest_s(min(stretch * least_s, most_s))
 
 
 def is_calm(

@@ -50,6 +50,16 @@ def test_the_slowest_machine_is_looked_at_as_often_as_a_calm_one() -> None:
         assert pause_s(initialiser(), said, None, CALM_S, machine(60.0)) == SLOW_S
 
 
+def test_a_slow_processor_looks_more_seldom_unless_k3s_has_fallen() -> None:
+    order, fast = initialiser(formed=True), machine(0.01)
+    well = K3sObserved(state="ready", vip_answers=True)
+    fallen = K3sObserved(state="starting", was_ready=True)
+    assert pause_s(initialiser(), STARTING, None, 0.0, fast, stretch=5) == 5 * FAST_S
+    assert pause_s(order, well, None, 30.0, fast, stretch=5) == SLOW_S
+    assert pause_s(order, well, None, CALM_S, fast, stretch=5) == 2 * SLOW_S
+    assert pause_s(order, fallen, None, 0.0, fast, stretch=5) == pace.SETTLING_S
+
+
 def test_only_where_all_has_been_well_for_long_a_glance_will_do() -> None:
     order, fast = initialiser(formed=True), machine(0.01)
     well = K3sObserved(state="ready", vip_answers=True)

@@ -16,6 +16,7 @@ from meshd.config.multiaddress import parse_tcp_address
 from meshd.contracts import EventSink
 from meshd.daemon.checks.passing import ForwardingCheck, give_way
 from meshd.daemon.drive import Driver
+from meshd.daemon.rest import rest
 from meshd.events import OwnStatement
 from meshd.firewall import MESH_PORT, OPENINGS, VXLAN_PORT
 from meshd.host.firewall import find_firewall
@@ -107,7 +108,7 @@ async def watch_ports(driver: Driver[Node], events: EventSink) -> None:
         if node.standing.plan is None or (
             calm and node.observed is seen and now - looked_at < CALM_LOOK_S
         ):
-            await trio.sleep(LOOK_S)
+            await rest(LOOK_S)
             continue
         seen, looked_at = node.observed, now
         listens = open_ports()
@@ -124,7 +125,7 @@ async def watch_ports(driver: Driver[Node], events: EventSink) -> None:
         )
         if record != node.directory[node.me].ports:
             await events.send(OwnStatement("ports", record))
-        await trio.sleep(LOOK_S)
+        await rest(LOOK_S)
 
 
 async def _try(trials: Trials, probe: Probe, mesh_port: int | None, again_s: float) -> None:

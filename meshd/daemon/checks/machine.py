@@ -20,6 +20,7 @@ from meshd.daemon.checks.left_over_vip import LeftOver
 from meshd.daemon.checks.ranges import Overlap, read_overlaps
 from meshd.daemon.checks.token_expiry import unjudged_token
 from meshd.daemon.checks.vip_interface import stranded_item, vip_items
+from meshd.daemon.rest import rest
 from meshd.firewall import API_PORT, SERVER_PORTS
 from meshd.host.clock import read_moment
 from meshd.host.interfaces import read_interfaces
@@ -132,7 +133,7 @@ class MachineChecks:
             asks = is_to_get_it and self.settings.role in SERVER_WISHES
             here = self.left_over.found is not None
             self.vip_answers = asks and not here and await somebody_answers(vip)
-            await trio.sleep(VIP_INTERVAL_S)
+            await (trio.sleep if asks else rest)(VIP_INTERVAL_S)  # The vote may wait for it.
 
     def health(self, plan: ClusterPlan | None) -> Iterator[Finding]:
         """Yield what is wrong now, under the decided plan."""
