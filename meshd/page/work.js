@@ -59,7 +59,8 @@ export function withWork(headline, { state, problem }, work) {
 /** Say what runs on machines that are supposed to be off. */
 export function wouldStop(work, lost) {
   const there = (one) => total(one.places.filter(({ id }) => lost.includes(id)), (place) => place.running);
-  const hit = work.filter((one) => !one.per_machine && there(one)).sort((one, other) => isOwn(other) - isOwn(one));
+  const hit = work.filter((one) => !one.per_machine && there(one))
+    .sort((one, other) => isOwn(other) - isOwn(one) || there(other) / other.running - there(one) / one.running);
   return hit.length ? `These pods would stop: ${named(hit, there)}.` : "";
 }
 
