@@ -288,7 +288,7 @@ METRICS: tuple[Metric, ...] = (
         name="meshd_event_loop_lag_seconds",
         kind="gauge",
         help="How late a timer of the event loop was, the worst of the last one to two minutes. "
-        "It is looked at every two seconds, on a slow machine more seldom.",
+        "It is checked every two seconds, less often on a slow machine.",
         read=lambda of: _one(of.tally.lag.worst_s),
     ),
 )

@@ -66,7 +66,7 @@ class MachineChecks:
         is_new: this machine had no identity when the daemon started.
         vip_answers: whether somebody has the virtual address before there is a cluster.
         left_over: the virtual address on this machine, if it is here without a cause.
-        on_overlay: whether k3s has its address on the overlay, and not on one of the cards.
+        on_overlay: whether k3s has its address on the overlay, and not on another interface.
         state_dir: meshd's own.
     """
 
