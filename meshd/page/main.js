@@ -87,7 +87,7 @@ const unbroken = (title) => title.split(/(\S+ \(\d+ of \d+\)[,.]?)/).map((part, 
 /** Say that the machine behind this page is silent: nobody knows whether what it said last is still so. */
 function silence(picture) {
   const title = `${called(picture.by, picture)} has not answered since ${clock.format(state.heard)}.`;
-  return { title, detail: [`Its last word was: ${picture.headline.title}`, "This page keeps trying. `meshd ui` on another machine shows how the cluster is."] };
+  return { title, detail: [`It last said: ${picture.headline.title}`, "This page keeps trying. `meshd ui` on another machine shows how the cluster is."] };
 }
 
 /** Say what comes next by itself, counted down from the moment that is looked at. */

@@ -12,7 +12,7 @@ const PLAIN = { // By the kind of an event: what is left out of its text, and wh
 };
 const TOPICS = {
   role: "Why this role?", join: "How did it join?", path: "How is it reached?",
-  vip: "Who has the address?", genesis: "How did the cluster start?",
+  vip: "Where is the address?", genesis: "How did the cluster start?",
 };
 
 export const clock = new Intl.DateTimeFormat("en-GB", { timeStyle: "medium" });
@@ -143,7 +143,7 @@ const explained = (why, name, proofs) => [
 ];
 
 const wouldChange = (all) => all[0].startsWith(NEVER)
-  ? `This stays so: ${all[0].slice(NEVER.length)}.`
+  ? `This will not change: ${all[0].slice(NEVER.length)}.`
   : `It would change if ${all.join("; or if ")}.`;
 
 const proofsOf = ({ settings, entries, record }) => [

@@ -43,7 +43,7 @@ def test_what_the_page_says_stays_true(browser: Any) -> None:
         page.set_default_timeout(PATIENCE_S * 1000)
         page.goto(ui.link)
         page.click('.map a[title="n1"]')
-        page.locator("text=This stays so: it is so.").wait_for()
+        page.locator("text=This will not change: it is so.").wait_for()
         page.click("text=What if it were off?")
         page.locator("h1", has_text="The cluster stops.").wait_for()
 
