@@ -8,6 +8,7 @@ told to anyone.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import replace
 from typing import Generic, Protocol, TypeVar
 
 import trio
@@ -41,7 +42,7 @@ from meshd.schema import Facts
 from meshd.storage import PEERS_MAX
 from roles import Finding
 from roles.limits import TOKEN
-from roles.repair_view import Deed
+from roles.repair_view import Deed, Sight
 
 INBOX_EVENTS_MAX = 1024
 BATCH_EVENTS_MAX = 64  # Handled before one commit: a burst costs one fsync, not one for each.
@@ -172,6 +173,7 @@ class Driver(Generic[Driven]):
         self.history_grew = trio.lowlevel.ParkingLot()
         self.turns = 0  # Those that may have changed what people are shown.
         self.turned = trio.lowlevel.ParkingLot()
+        self._sight: Sight | None = None  # Of the seats, the last.
         self._inbox = inbox
         self._sealed = sealed
         self._remembered: dict[NodeId, tuple[str, ...]] = {}
@@ -224,7 +226,7 @@ class Driver(Generic[Driven]):
             effects: list[Effect] = []
             for event in pending:
                 effects += self.node.handle(event, self._read_moment())
-            told = any(not isinstance(one, Wakeup | Received) for one in pending)
+            told = [one for one in pending if self._is_news(one)]
             if told or any(not isinstance(one, Send) for one in effects):
                 self.turns += 1
                 self.turned.unpark_all()
@@ -236,6 +238,13 @@ class Driver(Generic[Driven]):
                 effects, self._later = self._later, []
             for done in [self._given[id(one)] for one in taken if id(one) in self._given]:
                 done.set()
+
+    def _is_news(self, event: Event) -> bool:
+        """Whether the event by itself may change what people are shown."""
+        if not isinstance(event, Sight):
+            return not isinstance(event, Wakeup | Received)
+        before, self._sight = self._sight, event
+        return before is None or replace(event, at=before.at) != before
 
     async def _next_events(self) -> list[Event]:
         wait_s = max(0.0, self.node.deadline - self._read_moment().at)

@@ -13,7 +13,7 @@ STRETCH_MAX = 6
 """Then a port that k3s has closed is still told before others take it for one behind a firewall."""
 
 _ROUNDS = 2000
-_FAST_S = 0.0005
+_SLOW_S = 0.001
 """A server of 2 GHz takes 0.27 ms for `_work`. One that is four times as slow steps back."""
 
 
@@ -21,7 +21,7 @@ _FAST_S = 0.0005
 def stretch() -> int:
     """Return how many times longer pauses are here: 1 on a PC, `STRETCH_MAX` on an old board."""
     took_s = min(_work() for _ in range(3))
-    return max(1, min(int(took_s / _FAST_S), STRETCH_MAX))
+    return 1 if took_s < _SLOW_S else min(int(3 * took_s / _SLOW_S), STRETCH_MAX)
 
 
 def _work() -> float:

@@ -86,7 +86,7 @@ def pause_s(
     least_s = _least_s(order, said, obstacle, unchanged_s)
     if said.was_ready:  # And is not: that concerns all others, and its virtual address.
         return least_s
-    most_s = max(SLOW_S, 2 * least_s)
+    most_s = 2 * SLOW_S if order.formed else max(SLOW_S, 2 * least_s)
     return pace.rest_s(min(stretch * least_s, most_s))
 
 

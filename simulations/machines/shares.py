@@ -1,6 +1,6 @@
 """Measures the daemon's share of one machine's processor: while k3s starts, and idle.
 
-The machine is asked five times in all. Else only its console is read, which costs it nothing.
+The machine is asked four times in all. Else only its console is read, which costs it nothing.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from simulations.machines import figures
 from simulations.machines.clock import Clock
 from simulations.machines.machine import EmulatedMachine
 
-SETTLES_S = 180.0
-"""After the last change. By then k3s' program was copied, and k3s is only glanced at."""
+SETTLES_S = 240.0
+"""After it is ready. By then k3s' program was copied, and k3s is only glanced at."""
 
 _LIMIT_S = 1800.0
 
@@ -34,7 +34,6 @@ def measure(machine: EmulatedMachine, clock: Clock, *, idle_s: float) -> Iterato
     speed = (machine.host_s() - host_s) / start.uptime_s
     yield f"its Node is Ready {ready.uptime_s:.0f} s after power-on"
     yield f"while k3s starts: {start}; each of them was {speed:.2f} s of the host's processor"
-    load_at(" steady ")
     clock.sleep(SETTLES_S)
     settled = figures.load(machine)
     yield f"until it has settled: {settled.since(ready)}"

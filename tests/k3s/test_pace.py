@@ -55,7 +55,7 @@ def test_a_slow_processor_looks_more_seldom_unless_k3s_has_fallen() -> None:
     well = K3sObserved(state="ready", vip_answers=True)
     fallen = K3sObserved(state="starting", was_ready=True)
     assert pause_s(initialiser(), STARTING, None, 0.0, fast, stretch=5) == 5 * FAST_S
-    assert pause_s(order, well, None, 30.0, fast, stretch=5) == SLOW_S
+    assert pause_s(initialiser(), STARTING, None, 30.0, fast, stretch=5) == SLOW_S
     assert pause_s(order, well, None, CALM_S, fast, stretch=5) == 2 * SLOW_S
     assert pause_s(order, fallen, None, 0.0, fast, stretch=5) == pace.SETTLING_S
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -28,6 +29,7 @@ from meshd.events import (
 )
 from meshd.metrics import Tally
 from roles import Finding
+from tests.k3s.test_tending import CALM
 from tests.shell.driven import (
     FACTS,
     NETWORK,
@@ -172,6 +174,23 @@ async def test_a_vote_is_on_the_disk_before_anyone_is_told(
     assert tally.frames == {(Channel.GENESIS, "out"): 1}
     assert tally.bytes == {(Channel.GENESIS, "out"): 8}
     store.close()
+
+
+async def test_a_look_at_the_seats_that_finds_the_same_shows_nobody_anything(
+    bench: Bench, autojump_clock: trio.testing.MockClock
+) -> None:
+    driver = driver_of(Voter, bench.store, RecordingMesh(bench.store), Tally(started_at=0.0))
+    turns = []
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(driver.run)
+        await driver.give(CALM)
+        await trio.sleep(1.0)  # It has voted by then.
+        for sight in (CALM, replace(CALM, at=Instant(10.0)), replace(CALM, version="2")):
+            before = driver.turns
+            await driver.give(sight)
+            turns.append(driver.turns - before)
+        nursery.cancel_scope.cancel()
+    assert turns == [0, 0, 1]
 
 
 class HangingStore(FailingStore):

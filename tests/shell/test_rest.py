@@ -21,7 +21,7 @@ async def looks(every_s: float) -> list[float]:
 
 @pytest.mark.parametrize(
     ("work_s", "moments"),
-    [(0.0, [3.0, 5.0, 7.0]), (0.0009, [3.0, 5.0, 7.0]), (0.0011, [4, 8, 12]), (9.0, [12, 24, 36])],
+    [(0.0, [3.0, 5.0, 7.0]), (0.0009, [3.0, 5.0, 7.0]), (0.0011, [6, 12, 18]), (9.0, [12, 24, 36])],
 )
 async def test_pauses_follow_the_processor(
     autojump_clock: trio.testing.MockClock,
