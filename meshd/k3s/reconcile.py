@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import replace
+from typing import Protocol
 
 import msgspec
 
@@ -23,6 +24,7 @@ from meshd.k3s.steps import (
     EndContainers,
     Extend,
     NoteDatabase,
+    NoteReset,
     Run,
     SetAside,
     SetDatabaseAside,
@@ -34,6 +36,9 @@ from roles import Wait
 SERVING_S = 120.0
 """How long an API server may be silent and still count as serving: a stall of all servers must not
 end a majority that lives. A guess; a database that is not started yet waits for nothing."""
+
+OLD_S = 2.0
+"""An order older than that takes no reset further: a server that was to be dead may be back."""
 
 GIVEN_UP = "this start of the cluster is given up: k3s stays down until that is decided"
 
@@ -283,3 +288,43 @@ def reconcile(
             if found not in done:
                 return found
     return None
+
+
+class Workplace(Protocol):
+    """The machine that `settle` works on: the daemon's, or a simulated one."""
+
+    def read_boottime(self) -> float:
+        """Return the time on CLOCK_BOOTTIME."""
+
+    async def look(self) -> Here:
+        """Look at the disk and at k3s' holder."""
+
+    def look_at_holder(self, before: Here) -> Here:
+        """Look again at the holder alone."""
+
+    async def execute(self, step: Step) -> Wait | None:
+        """Do one step; return why the machine refused it, if it did."""
+
+
+async def settle(
+    order: ClusterOrder, place: Workplace, rules: Sequence[Rule] = RULES
+) -> tuple[Here, Wait | None]:
+    """Do one step after the other until k3s is as ordered, or something has to be waited for.
+
+    Returns the last look at the machine, and what is waited for.
+    """
+    done: set[Step] = set()
+    refusals: dict[Step, Wait] = {}
+    here = await place.look()
+    while True:
+        began = place.read_boottime()
+        step = reconcile(order, here, began, done=done, refused=refusals, rules=rules)
+        if step is None or isinstance(step, Wait):
+            return here, step
+        done.add(step)
+        if (refusal := await place.execute(step)) is not None:
+            refusals[step] = refusal
+        if isinstance(step, NoteReset) and place.read_boottime() - began >= OLD_S:
+            return here, waiting("a check of what the others said while the database was copied")
+        # These two leave the disk as it was.
+        here = place.look_at_holder(here) if isinstance(step, Extend | Run) else await place.look()

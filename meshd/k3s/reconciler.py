@@ -1,4 +1,4 @@
-"""`Reconciler`: looks at this machine, asks `reconcile` for the next step, and has it done."""
+"""`Reconciler`: this machine as the `Workplace` of `reconcile.settle`."""
 
 from __future__ import annotations
 
@@ -12,16 +12,13 @@ from meshd.events import ClusterOrder
 from meshd.k3s.executor import Around, Executor
 from meshd.k3s.launch import Launch
 from meshd.k3s.next_start import lies_there
-from meshd.k3s.reconcile import RULES, Rule, is_stale, reconcile
-from meshd.k3s.records import Disk, Ground, Here, Mark, refused, waiting
+from meshd.k3s.reconcile import RULES, Rule, is_stale, settle
+from meshd.k3s.records import Disk, Ground, Here, Mark, refused
 from meshd.k3s.reset import HEARING_S
 from meshd.k3s.state import permitted, read_disk, read_reset
-from meshd.k3s.steps import Extend, NoteReset, Run, Step
+from meshd.k3s.steps import Step
 from meshd.reset_record import Reset
 from roles import Wait
-
-OLD_S = 2.0
-"""An order older than that takes no reset further: a server that was to be dead may be back."""
 
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 
@@ -53,43 +50,35 @@ class Reconciler:
     async def settle(
         self, around: Around, rules: Sequence[Rule] = RULES
     ) -> tuple[Here, Wait | None]:
-        """Do one step after the other until k3s is as ordered, or something has to be waited for.
-
-        Returns the last look at this machine, and what is waited for.
-        """
+        """Run `reconcile.settle` on this machine, and return what that does."""
         if self._executor.hostinit.look().refused is not None:
             self._executor.configured = None  # What the gate misses is written again.
-        done: set[Step] = set()
-        refusals: dict[Step, Wait] = {}
-        here = await self._look(around)
-        while True:
-            found = reconcile(
-                around.order, here, self._clock(), done=done, refused=refusals, rules=rules
-            )
-            if found is None or isinstance(found, Wait):
-                return here, found
-            done.add(found)
-            began = self._clock()
-            try:
-                await self._executor.execute(found, around)
-            except OSError as error:
-                refusals[found] = refused(error)
-                self._complain(type(found).__name__, refusals[found].text)
-            if isinstance(found, NoteReset) and self._clock() - began >= OLD_S:
-                return here, waiting(
-                    "a check of what the others said while the database was copied"
-                )
-            if isinstance(found, Extend | Run):  # Nothing on the disk is other than before.
-                here = replace(here, held=self._executor.hostinit.look())
-            else:
-                here = await self._look(around)
+        self._around = around
+        return await settle(around.order, self, rules)
 
-    def _complain(self, step: str, why: str) -> None:
-        if self._complaints.get(step) != why:  # It is tried again every few seconds.
-            _LOG.error("step_refused", step=step, why=why)
-        self._complaints[step] = why
+    def read_boottime(self) -> float:
+        """See `Workplace.read_boottime`."""
+        return self._clock()
 
-    async def _look(self, around: Around) -> Here:
+    async def execute(self, step: Step) -> Wait | None:
+        """See `Workplace.execute`."""
+        try:
+            await self._executor.execute(step, self._around)
+        except OSError as error:
+            name, refusal = type(step).__name__, refused(error)
+            if self._complaints.get(name) != refusal.text:  # It is tried again every few seconds.
+                _LOG.error("step_refused", step=name, why=refusal.text)
+            self._complaints[name] = refusal.text
+            return refusal
+        return None
+
+    def look_at_holder(self, before: Here) -> Here:
+        """See `Workplace.look_at_holder`."""
+        return replace(before, held=self._executor.hostinit.look())
+
+    async def look(self) -> Here:
+        """See `Workplace.look`."""
+        around = self._around
         order, held, now = around.order, self._executor.hostinit.look(), self._clock()
         ground, attempt = None, self._executor.attempt
         configured = self._executor.configured

@@ -12,7 +12,7 @@ from functools import partial
 import msgspec
 
 from meshd.events import ClusterOrder, K3sObserved, MembershipReset
-from meshd.k3s.reconcile import ended, is_stale, is_superseded, reconcile
+from meshd.k3s.reconcile import ended, is_stale, is_superseded, settle
 from meshd.k3s.records import Exit, Ground, Here, Mark
 from meshd.k3s.reset import ATTEMPT_S, HEARING_S, SUCCESS
 from meshd.k3s.steps import (
@@ -146,6 +146,10 @@ LOOK_EVERY_S = 2.0
 """The daemon's pause while something is waited for."""
 
 
+class _DiedError(Exception):
+    """The machine died at a step, and its loop ends with it."""
+
+
 class SimulatedReconciler:
     """Brings k3s on one machine to the newest order.
 
@@ -182,21 +186,31 @@ class SimulatedReconciler:
         self.settle()
 
     def settle(self) -> None:
-        """Do one step after the other until something has to be waited for, or nothing is left."""
-        site, machine = self._site, self._k3s.host.machine
-        done: set[Step] = set()
-        while self.order is not None and site.reports.is_up(machine):
-            now, here = site.read_boottime(machine), self._look()
-            found = reconcile(self.order, here, now, done=done, rules=site.rules)
-            if found is None or isinstance(found, Wait):
-                self.waits_for = found
-                self.ended = ended(self.order, here)
-                self.superseded = is_superseded(self.order, here, now)
-                break
-            done.add(found)
-            if not site.reports.survives(machine, partial(self._execute, found)):
+        """Run the daemon's own loop; here nothing in it has to wait."""
+        order = self.order
+        if order is not None and self._site.reports.is_up(self._k3s.host.machine):
+            try:
+                settle(order, self, self._site.rules).send(None)
+            except _DiedError:
                 return
+            except StopIteration as end:
+                here, self.waits_for = end.value
+                self.ended = ended(order, here)
+                self.superseded = is_superseded(order, here, self.read_boottime())
         self._look_again()
+
+    def read_boottime(self) -> float:
+        """See `Workplace.read_boottime`."""
+        return self._site.read_boottime(self._k3s.host.machine)
+
+    def look_at_holder(self, before: Here) -> Here:
+        """See `Workplace.look_at_holder`."""
+        return replace(before, held=self._k3s.held())
+
+    async def execute(self, step: Step) -> None:
+        """Do a step, unless the machine dies around it."""
+        if not self._site.reports.survives(self._k3s.host.machine, partial(self._execute, step)):
+            raise _DiedError
 
     def _look_again(self) -> None:
         """Look once more after a pause, while more than an order can change what comes next."""
@@ -213,8 +227,9 @@ class SimulatedReconciler:
 
         self._site.timeline.after(LOOK_EVERY_S, look)
 
-    def _look(self) -> Here:
-        k3s, order, now = self._k3s, self.order, self._site.read_boottime(self._k3s.host.machine)
+    async def look(self) -> Here:
+        """See `Workplace.look`."""
+        k3s, order, now = self._k3s, self.order, self.read_boottime()
         assert order is not None
         assert self._answered_at is not None
         disk, held = k3s.disk, k3s.held()
