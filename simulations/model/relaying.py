@@ -129,7 +129,7 @@ class Relaying:
         for machine in self._machines:
             for other in self._machines:
                 pair = machine.spec.index, other.spec.index
-                if not (_takes_for_dead(machine, other) and self._can_reach(*pair)):
+                if not (_takes_for_dead(machine, other) and self.can_reach(*pair)):
                     self._dead_since.pop(pair, None)
                 elif self._timeline.now - self._dead_since.setdefault(pair, self._timeline.now) > (
                     DEAD_FOR_S
@@ -140,7 +140,8 @@ class Relaying:
                     )
         self._check_seats()
 
-    def _can_reach(self, start: int, end: int) -> bool:
+    def can_reach(self, start: int, end: int) -> bool:
+        """Whether a way leads from one machine to the other, over relays that follow the rules."""
         return self._admit(start, end) and end in self._reached_from(start)
 
     def _reached_from(self, start: int) -> Iterator[int]:

@@ -356,8 +356,18 @@ class Rotations(SeededFault):
     # What is waited for.
 
     def _all_follow(self) -> bool:
-        members = (one for one in self._members if one is not self._off)
+        members = (one for one in self._members if one is not self._off and not self._is_alone(one))
         return all(one.peer is not None and self._world.members.is_current(one) for one in members)
+
+    def _is_alone(self, machine: Machine) -> bool:
+        """Whether it runs, and its only relays are the machine that is off and the stolen one."""
+        relaying, here = self._world.relaying, machine.spec.index
+        if not relaying.is_needed or self._off is None or machine.peer is None:
+            return False
+        servers = [one.spec.index for one in self._servers() if one in self._running()]
+        return bool(servers) and not any(
+            one == here or relaying.can_reach(here, one) for one in servers
+        )
 
     def _await_whole(self) -> None:
         for machine in self._world.machines:
