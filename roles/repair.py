@@ -39,6 +39,7 @@ JOIN_S = 360.0
 """For each step. K3s gives a joining member up that makes no progress for 5 min (k3s, pkg/etcd)."""
 
 ASKED = "somebody asked for it"
+SILENT = "it gave no sign of life"
 BROKEN = "its machine is on, but k3s there does not work"
 NO_THIRD = "no third machine could take a seat, and two servers cannot lose one"
 
@@ -122,6 +123,7 @@ def _is_called_back(view: RepairView, work: Work) -> bool:
 def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait | None]:
     """Choose the change that begins now."""
     dead = view.dead(now)
+    yield from _given_up(view, dead, now)
     yield from _unsettled(view, dead, now)
     if dead:
         yield from _replace(view, dead, now)
@@ -146,6 +148,13 @@ def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait 
     yield from _give_back(view, now)
     is_full = len(view.seats) == view.charter.target
     yield None if is_full else Wait("more machines that can be servers")
+
+
+def _given_up(view: RepairView, dead: Collection[Seat], now: Instant) -> Iterator[Work]:
+    """Take out what an operator gave up, if etcd can spare it: it may be stolen, so it is first."""
+    for seat in dead:
+        if seat.node in view.charter.given_up and not any(_missed(view, seat, now)):
+            yield Work(seat=seat, comes=False, is_dead=True, why=SILENT)
 
 
 def _unwell(view: RepairView, now: Instant) -> Iterator[Wait]:
@@ -193,7 +202,7 @@ def _replace(view: RepairView, dead: tuple[Seat, ...], now: Instant) -> Iterator
         yield from _newcomer(view, now, beside=beside, does=f"takes the place of {seat.node_name}")
         yield Wait(f"a machine that can take the place of {seat.node_name}")
     yield from _missed(view, seat, now)
-    yield Work(seat=seat, comes=False, is_dead=True, why="it gave no sign of life")
+    yield Work(seat=seat, comes=False, is_dead=True, why=SILENT)
 
 
 def _resize(view: RepairView, now: Instant) -> Iterator[Work | Wait]:

@@ -54,6 +54,11 @@ def test_no_seed_breaks_a_promise_and_every_seed_forms_a_cluster(
         assert not missed, "the runs prove less than they should:\n" + "\n".join(missed)
 
 
+@pytest.mark.parametrize("seed", [2698, 3158])
+def test_a_seed_that_once_failed_passes(seed: int) -> None:
+    assert run_seed(seed).failure is None
+
+
 def test_a_crash_fails_its_seed_and_the_next_one_is_run(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Node, "handle", lambda *_: {}["nothing"])
     found = [(one.seed, one.failure) for one in run_seeds(range(2), strategy="meshd", jobs=1)]

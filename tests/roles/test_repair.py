@@ -208,6 +208,18 @@ def who_is_given_up_is_not_waited_for() -> None:
     assert world.done == ["began", "removed", "went", "ended"]
 
 
+def a_given_up_server_does_not_wait_for_one_that_never_joined() -> None:
+    world = calm(size=5, servers=5, target=5)
+    late, stolen = world.machines[:2]
+    del world.members[late.member]
+    world.charter = Charter(target=5, given_up=(stolen.seat.node,))
+    for machine in (late, stolen):
+        world.switch(machine, on=False)
+    world.run(80.0)
+    assert stolen.seat not in world.seats
+    assert late.seat in world.seats, "it may come back"
+
+
 def who_was_given_up_and_works_again_is_given_up_no_more() -> None:
     world = calm()
     gone = world.machines[0]
@@ -306,6 +318,7 @@ SCENES = (
     who_was_to_go_may_stay_after_all,
     after_a_power_cut_a_late_server_is_waited_for,
     who_is_given_up_is_not_waited_for,
+    a_given_up_server_does_not_wait_for_one_that_never_joined,
     who_was_given_up_and_works_again_is_given_up_no_more,
     who_lives_without_its_member_begins_anew,
     who_fails_again_and_again_keeps_no_other_from_the_seat,
