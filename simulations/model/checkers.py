@@ -365,7 +365,9 @@ class Checkers:
         sent_to = self._sent.get(node)
         if order.seat != "none" and order.plan is not None:
             self._sent[node] = order.plan.cluster_id
-        elif sent_to is not None and sent_to not in order.abandoned and not _gave_up_seat(order):
+        elif _gave_up_seat(order):
+            self._sent.pop(node, None)  # From here on it is a newcomer, also after a restart.
+        elif sent_to is not None and sent_to not in order.abandoned:
             raise Violation(f"{self._names[node]} is ordered to leave its cluster")
         if order.plan is None or order.seat == "none":
             return

@@ -127,7 +127,7 @@ def wake_up(world: World, machine: Machine) -> None:
     """Let what was stopped go on; what waited for it comes in one bunch."""
     if not machine.asleep:
         return
-    machine.asleep = False
+    machine.asleep, machine.woke_at = False, world.timeline.now
     world.say(machine, "goes on")
     if machine.k3s.frozen:
         machine.k3s.resume()

@@ -208,6 +208,7 @@ class Machine:
     booted_at: float = 0.0  # When the daemon began its life.
     wall_offset_ms: int = 0
     clock_set_at: float = float("-inf")
+    woke_at: float = float("-inf")  # When its stopped daemon last went on.
     deadline: float = 0.0  # Of its daemon, after the last event; by its own clock.
     wake_at: float = float("inf")
     roll: Roll | None = None  # By which its mesh lets others in.

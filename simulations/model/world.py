@@ -611,6 +611,7 @@ class _Reports:
             if other.spec.index in machine.sees
             and other.spec.votes
             and other.clock_set_at < now - 5
+            and machine.woke_at < now  # Else it has not read yet what came while it was stopped.
         ]
         if world.strategy.decides:
             world.checkers.launched(machine.node, machine.moment(now).wall_ms, others)
