@@ -22,11 +22,13 @@ from meshd.daemon.checks.vip_interface import interface_for_vip
 from meshd.daemon.drive import Driver, Log
 from meshd.daemon.node_address import OwnAddress, others_of
 from meshd.daemon.overlay import Overlay
+from meshd.daemon.rest import next_look
 from meshd.daemon.vitals import Vitals
 from meshd.errors import MeshdError
 from meshd.events import FactsObserved
 from meshd.host.clock import read_moment
 from meshd.host.machine import cpu_count, memory_mib, read_hostname
+from meshd.host.speed import stretch
 from meshd.identity import Identity, hardware_keys, machine_id_digest, names_shown
 from meshd.k3s.credentials import Candidacy
 from meshd.mesh.keyring import Keyring
@@ -155,7 +157,8 @@ async def watch_facts(
         if facts != told:
             await events.send(FactsObserved(facts))
             told = facts
-        with trio.move_on_after(FACTS_INTERVAL_S):
+        due = next_look(FACTS_INTERVAL_S) if joins else trio.current_time() + FACTS_INTERVAL_S
+        with trio.move_on_at(due):
             addresses = await _wait_for_news(source, mesh, driver.node, told) or addresses
 
 
@@ -174,7 +177,7 @@ async def _wait_for_news(
     while acquainted(node.directory, told) == told and (not in_doubt or _known_to(node) == known):
         if is_guest and not source.keyring.is_guest:
             return None  # It has a ticket like others.
-        with trio.move_on_after(NEWS_INTERVAL_S):
+        with trio.move_on_after(NEWS_INTERVAL_S * (1 if node.standing.plan is None else stretch())):
             return await mesh.addresses_changed()
     return None
 

@@ -21,6 +21,7 @@ import trio
 from ledger import NodeId
 from meshd.config.multiaddress import TcpAddress
 from meshd.host.interfaces import Interface, interface_towards
+from meshd.host.speed import stretch
 from meshd.mesh import sizes
 from meshd.mesh.beacon import CALLS_MAX, MAGIC, Beacon, call_sign, place_of, seal, unseal
 from meshd.mesh.callers import Callers
@@ -33,6 +34,7 @@ GROUP_IPV4 = "239.255.77.72"  # Of the local scope, never routed (RFC 2365, sect
 GROUP_IPV6 = "ff12::6d65:7368"  # Transient, link-local scope (RFC 4291, section 2.7).
 FAST_INTERVAL_S = 2.0
 SLOW_INTERVAL_S = 30.0
+EAGER_BEACONS = 10
 FAST_BEACONS = 2
 """This many come quickly after a change; then each pause is twice the one before."""
 ANSWER_INTERVAL_S = 1.0
@@ -305,7 +307,7 @@ class LanBeacon:
     ) -> None:
         while True:
             self._bell = trio.Event()
-            pause = beacon_pause(self._sent, alone=self._alone())
+            pause = beacon_pause(self._sent, alone=self._alone(), times=stretch())
             # Once there is a link the two families take turns: either reaches every neighbour.
             calm = self._sent > 0 and not self._alone() and len(sockets) == 2
             now = [sockets[self._sent % 2]] if calm else sockets
@@ -320,10 +322,13 @@ class LanBeacon:
                 await self._bell.wait()
 
 
-def beacon_pause(sent: int, *, alone: bool) -> float:
-    """Return how many seconds to wait after a beacon; `sent` came before it since a change."""
+def beacon_pause(sent: int, *, alone: bool, times: int = 1) -> float:
+    """Return how many seconds to wait after a beacon; `sent` came before it since a change.
+
+    A slow machine that stays alone waits `times` as long: a machine that comes sends beacons, too.
+    """
     if alone:
-        return FAST_INTERVAL_S
+        return FAST_INTERVAL_S * (1 if sent < EAGER_BEACONS else times)
     doublings = max(0, sent - FAST_BEACONS)
     return min(FAST_INTERVAL_S * 2.0 ** min(doublings, 10), SLOW_INTERVAL_S)
 
