@@ -270,8 +270,8 @@ class DecisionLog:
             return False  # These are fewer than 2q; what is known may be forged.
         known = {node for one in self.journal.decisions for node in one.signers}
         known -= self.left_out  # They voted, and others take their place.
-        if known and self.journal.has_voted:
-            known.add(self.me)
+        if known and any(memory.accepted for memory in self.journal.memories.values()):
+            known.add(self.me)  # Not for a promise: a latecomer may give one before it knows more.
         return bool(known) and len(known.union(decision.signers)) >= 2 * decision.quorum
 
     def _is_of_another_claim(self, decision: Decision) -> bool:
