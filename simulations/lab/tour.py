@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from meshd.errors import MeshdError, UsageError
+from meshd.firewall import listed
 from meshd.host.programs import module
 from simulations.lab import glance, laboratory, tills
 from simulations.lab.glance import Glance, machine_of
@@ -381,7 +382,7 @@ def _show(built: Laboratory, name: str, command: str) -> None:
 
 
 def _listed(names: Sequence[str]) -> str:
-    return " and ".join(names) or "none"
+    return listed(names, key=names.index) if names else "none"
 
 
 def _show_logs(built: Laboratory, checklist: Checklist) -> None:
