@@ -157,6 +157,10 @@ _COMPARED_AGAIN_PER_AUTHOR_S = 0.3
 there are. Guesses."""
 
 _GREETING_S = 2.0  # Longer than a round trip, shorter than the patience of people.
+_NO_ROOT = bytes(32)
+"""No ledger has it, so it always gets an answer. A peer that has nothing to add to a true root says
+nothing, and that silence does not show that this node has caught up."""
+
 _PULL_QUIET_MAX_S = 3.0
 _PULL_MAX_S = 60.0
 _RETRY_S = 1.0
@@ -168,6 +172,7 @@ class _Link:
     """One neighbour."""
 
     __slots__ = (
+        "ask_at",
         "caught_up",
         "compared_at",
         "greeted_until",
@@ -181,6 +186,7 @@ class _Link:
 
     def __init__(self, now: Instant) -> None:
         self.caught_up = False  # Whether all it held at some time of this connection is here.
+        self.ask_at = Instant(now + _GREETING_S)  # For its digests, unless this one has caught up.
         self.compared_at = now  # When either end last sent its root.
         self.greeted_until: Instant | None = None  # Until then its answer to our root is awaited.
         self.pending: Digests | None = None  # To be looked at when no pull is under way.
@@ -236,6 +242,8 @@ class Sync:
             is_pending = is_pending or link.pending is not None
             if link.stalled is not None:
                 times.append(link.stalled)
+            if not link.caught_up:
+                times.append(link.ask_at)
         if self._pulling is not None:
             times.append(self._pulling.expires)
         elif is_pending:
@@ -341,6 +349,10 @@ class Sync:
         for peer, link in self._links.items():
             if link.stalled is not None and now >= link.stalled:
                 sent += self._serve(peer, link, now)
+            if not link.caught_up and now >= link.ask_at:
+                link.ask_at = Instant(now + _RETRY_MAX_S)
+                if link.pending is None and (self._pulling is None or self._pulling.peer != peer):
+                    sent.append(Transmit(peer, encode_frame(Root(_NO_ROOT))))
         if now >= self._round_at:
             self._round_at = self._next_round(now)
             if self._links:

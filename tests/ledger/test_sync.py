@@ -69,7 +69,7 @@ def test_equal_replicas_exchange_one_frame_of_37_bytes_per_round() -> None:
     world = World(2)
     world.link(0, 1)
     world.write(0, "facts", b"v")
-    world.settle()
+    world.run(2.1)  # Until the greeting is over.
     before = world.sent_bytes
     world.at = max(replica.deadline for replica in world.replicas)
     world.settle()
@@ -102,6 +102,17 @@ def test_of_two_greetings_that_cross_one_is_answered() -> None:
     assert kinds.count(Digests) == 2  # All that one has, and what the other has besides.
     assert kinds.count(Pull) == 2
     assert world.converged
+
+
+def test_a_node_that_writes_while_greetings_cross_still_catches_up() -> None:
+    """The other one sees equal roots, and so gives no answer."""
+    for writer in (0, 1):
+        world = World(2)
+        world.link(0, 1)
+        world.write(writer, "facts", b"v")
+        world.settle()
+        world.run(2.1)
+        assert [one.caught_up for one in world.replicas] == [(world.ids[1],), (world.ids[0],)]
 
 
 def test_a_greeting_is_answered_though_the_other_side_saw_no_new_connection() -> None:
