@@ -245,7 +245,7 @@ class Faults:
             machine.k3s.broken = False
             wake_up(world, machine)
             if machine.peer is None and machine.spec.boots_at_s <= world.timeline.now:
-                world.timeline.after(self._rng.uniform(0.0, 5.0), partial(world.boot, machine))
+                world.boot_after(machine, self._rng.uniform(0.0, 5.0))
         world.links_changed()
 
     def _strike(self) -> None:

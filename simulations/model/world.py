@@ -180,9 +180,13 @@ class World:
             machine.k3s.kill(power_cut=True)
             # BOOTTIME starts anew; a few seconds pass before the daemon runs.
             machine.powered_at = self.timeline.now + down_s - self.rng.uniform(3.0, 15.0)
-        life = machine.life
-        self.timeline.after(down_s, lambda: self.boot(machine) if machine.life == life else None)
+        self.boot_after(machine, down_s)
         self.links_changed()
+
+    def boot_after(self, machine: Machine, delay_s: float) -> None:
+        """Start the daemon later, unless it has run again by then: it may be off on purpose."""
+        life = machine.life
+        self.timeline.after(delay_s, lambda: self.boot(machine) if machine.life == life else None)
 
     def links_changed(self) -> None:
         """Let each daemon notice, in its own time, whom it is connected to now."""
