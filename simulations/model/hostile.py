@@ -8,6 +8,8 @@ and no limit ends it. Its frames are written with plain MessagePack, as a strang
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
 
 from ledger import Instant, Moment, NodeId, Signer, encode_entry, sign_entry
@@ -47,7 +49,8 @@ class Hostile:
             case Disconnected(peer):
                 self._claims.pop(peer, None)
             case Received(peer, Channel.GENESIS, frame):
-                effects += self._hear(peer, frame)
+                with suppress(TypeError, ValueError, msgspec.MsgspecError):  # From another like it.
+                    effects += self._hear(peer, frame)
             case _:
                 pass
         if self.deadline <= now.at:
