@@ -155,6 +155,10 @@ def _given_up(view: RepairView, dead: Collection[Seat], now: Instant) -> Iterato
     for seat in dead:
         if seat.node in view.charter.given_up and not any(_missed(view, seat, now)):
             yield Work(seat=seat, comes=False, is_dead=True, why=SILENT)
+    for seat in view.seats:  # It was to go, and has left etcd by itself.
+        is_out = seat.node in view.silent and view.member_of(seat) is None
+        if is_out and seat.node in view.charter.barred:
+            yield Work(seat=seat, comes=False, why=ASKED)
 
 
 def _unwell(view: RepairView, now: Instant) -> Iterator[Wait]:
@@ -214,6 +218,10 @@ def _resize(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
     if stay < target and _fills(view, stay, _spares(view, now, beside=beside)):
         yield from _fill(view, now)
     if stay < target and _fills(view, stay, _candidates(view)):
+        for seat in barred:
+            if seat.node in view.charter.given_up and seat.node not in view.working:
+                name = seat.node_name
+                yield Wait(f"Kubernetes to notice that {name} is gone; that takes up to a minute")
         needed = 1 + stay % 2  # Of two servers none may fail, so one alone is not begun with.
         yield from _newcomer(view, now, beside=beside, does="becomes a server", needed=needed)
     if barred and len(view.seats) <= target:

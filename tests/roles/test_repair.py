@@ -220,6 +220,26 @@ def a_given_up_server_does_not_wait_for_one_that_never_joined() -> None:
     assert late.seat in world.seats, "it may come back"
 
 
+def a_server_that_is_to_go_and_has_left_etcd_is_not_waited_for() -> None:
+    world = calm(size=3)
+    gone = world.machines[0]
+    world.charter = Charter(target=3, barred=(gone.seat.node,))
+    del world.members[gone.member]  # As `meshd reset` there does.
+    world.switch(gone, on=False)
+    world.run(80.0)
+    assert gone.seat not in world.seats
+
+
+def no_heir_is_promised_for_later_while_a_given_up_server_still_has_its_seat() -> None:
+    world = World(Random(1), size=4, faults=False)
+    world.run(100.0)
+    dead = world.machines[2]
+    world.charter = Charter(target=3, given_up=(dead.seat.node,), barred=(dead.seat.node,))
+    world.switch(dead, on=False)
+    world.run(2 * TICK_S)
+    assert world.told == Wait("Kubernetes to notice that n2 is gone; that takes up to a minute")
+
+
 def who_was_given_up_and_works_again_is_given_up_no_more() -> None:
     world = calm()
     gone = world.machines[0]
@@ -318,6 +338,8 @@ SCENES = (
     who_was_to_go_may_stay_after_all,
     after_a_power_cut_a_late_server_is_waited_for,
     who_is_given_up_is_not_waited_for,
+    a_server_that_is_to_go_and_has_left_etcd_is_not_waited_for,
+    no_heir_is_promised_for_later_while_a_given_up_server_still_has_its_seat,
     a_given_up_server_does_not_wait_for_one_that_never_joined,
     who_was_given_up_and_works_again_is_given_up_no_more,
     who_lives_without_its_member_begins_anew,
