@@ -5,7 +5,7 @@ from __future__ import annotations
 from simulations.lab.record import LabRecord
 from simulations.lab.servers import Json, Server
 
-TILLS = 4
+TILLS = 5  # One for each machine of the tour, so that the lost one has one.
 _NAME = "till"
 _AWAY_S = 5  # Kubernetes gives a lost node's pods five minutes; nobody watches that long.
 

@@ -299,6 +299,12 @@ def _wait_for_replacement(
 ) -> None:
     """Wait until a worker has become a server in place of a dead one."""
     survivors = [name for name in built.known.names() if name != dead]
+
+    def has_settled() -> bool | None:
+        status = next(one.status for one in glance.look(built) if one.name == survivors[0])
+        return (status is not None and status["headline"]["title"].startswith(f"{dead} is")) or None
+
+    checklist.wait("the other servers to settle", has_settled, limit_s=FAILOVER_S)
     checklist.say("")
     _show(built, survivors[0], "meshd status | head -2")
     checklist.say("")
@@ -350,7 +356,7 @@ def _wait_for_tills(
         return (len(found) == tills.TILLS and {*map(machine_of, found)} <= {*names}) or None
 
     checklist.wait("the shop's tills", run, limit_s=FAILOVER_S)
-    checklist.done(f"the shop's {tills.TILLS} tills run{where}")
+    checklist.done(f"{tills.TILLS} pods, a shop's tills, run{where}")
 
 
 def _write(built: Laboratory, credentials: NodePlaces, survivor: NodePlaces) -> str | None:

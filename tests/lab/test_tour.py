@@ -38,9 +38,10 @@ def test_the_tour_forms_loses_a_server_replaces_it_and_leaves_nothing(bench: Ben
         assert claim in run.err
     assert "control plane 3/3 ready" in run.out  # Of `meshd status`.
     places = [line.split()[-1] for line in run.out.splitlines() if line.startswith("till-")]
-    assert len(places) == 8  # Before and after.
+    assert len(places) == 10  # Before and after.
     (lost,) = re.findall(r"(n\d) has lost its power", run.err)
-    assert not [one for one in places[4:] if one.startswith(lost)]
+    assert [one for one in places[:5] if one.startswith(lost)]
+    assert not [one for one in places[5:] if one.startswith(lost)]
     assert "meshd demo up --wait" in run.err.splitlines()[-1]
     assert removal.leftovers(bench.places) == ()
 
