@@ -55,6 +55,7 @@ class MachineForecast(msgspec.Struct, frozen=True, kw_only=True):
     k3s: K3sShown
     bears: int | None  # How many servers could be lost after this machine; None: not even it.
     unfit: str | None  # Why it could not be a server; None: it could, or is one.
+    removed: bool = False  # It was taken out on purpose.
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
@@ -193,8 +194,8 @@ def _answer(servers: int, healthy: int, bears: int) -> str:
             f"the cluster stops: {healthy} of {servers} servers {are} left, and "
             f"{servers // 2 + 1} are needed"
         )
-    more = {0: "no server", 1: "1 more server"}.get(bears, f"{bears} more servers")
-    return f"the cluster works, with {healthy} of {servers} servers; it can lose {more}"
+    more = f"can lose {bears} more server{'s' * (bears > 1)}" if bears else "cannot lose a server"
+    return f"the cluster works, with {healthy} of {servers} servers; it {more}"
 
 
 def _losses(
@@ -344,6 +345,7 @@ def _places(
             k3s=one.k3s,
             bears=bears if (bears := borne(one.id)) >= 0 else None,
             unfit=ranking.refused.get(one.id),
+            removed=one.removed,
         )
     for new in here:
         if new.node not in {one.id for one in known}:

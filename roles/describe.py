@@ -303,7 +303,7 @@ def _wait_for_done(current: Generation, plan: ClusterPlan) -> Wait:
             silence = f"{first} was not heard for {ABANDON_AFTER_S:.0f} s"
             return Wait(f"more votes to end {attempt}: {silence}")
         if lease.role == "initialiser" and lease.until == 0.0:
-            return Wait(f"{current.quorum} voters to let k3s run: {len(lease.answered)} answered")
+            return Wait(f"{current.quorum} voters to let k3s run ({len(lease.answered)} so far)")
     needed = done_voters_min(len(plan.seats))
     members = _members(current, plan)
     joined = current.evidence.joined
@@ -334,7 +334,7 @@ def _wait_for_voters(current: Generation) -> Wait:
         last = f"{OPEN_SETTLE_S:.0f} s without another machine"
         return Wait(f"{seen}: {last}, then {first} to propose a plan")
     if len(here) < (most := current.log.bounds.nodes_max):
-        return Wait(f"{seen}: a moment for the rest of the {most} machines, then a plan")
+        return Wait(f"{seen}: a few more seconds, in case the rest of {most} come")
     return Wait(f"{seen}: {first} to propose a plan")
 
 

@@ -20,6 +20,8 @@ TOPICS = ("role", "genesis", "join", "vip", "path", "repair")
 _CODE = re.compile(r"(?:MESH-)?(\d{4})", re.IGNORECASE)
 _WIDTH_MIN, _WIDTH_MAX = 60, 120
 
+_HEADS = {"nothing: ": "would not change: ", "you do this: ": "what to do: "}
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Meaning:
@@ -136,9 +138,9 @@ def shown(content: Json, width: int) -> str:
     if content["waiting_for"]:
         lines += _wrapped("waiting for: ", cell(content["waiting_for"]), width)
     for change in content["would_change_if"]:
-        never = change.startswith("nothing: ")
-        head = "would not change: " if never else "would change if: "
-        lines += _wrapped(head, cell(change.removeprefix("nothing: ")), width)
+        begin = next((one for one in _HEADS if change.startswith(one)), "")
+        head = _HEADS.get(begin, "would change if: ")
+        lines += _wrapped(head, cell(change.removeprefix(begin)), width)
     return "\n".join(lines)
 
 

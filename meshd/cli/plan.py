@@ -201,7 +201,7 @@ def set_roles(control_plane: int, run_dir: Path, *, dry_run: bool, yes: bool) ->
 
 
 def _tell(done: Json, what: str) -> None:
-    text = f"{what}; the servers are now {', '.join(map(cell, done['seats']))}"
+    text = f"{what}; so far the servers are {', '.join(map(cell, done['seats']))}"
     if not done["begun"]:
         click.echo(f"this can be done: {text}")
         return
@@ -226,7 +226,11 @@ def _nodes(content: Json) -> str:
     head = ["NODE", "ROLE", "STATE", "K3S", "NAME IN KUBERNETES", "IF IT IS LOST"]
     rows = [
         [
-            *(one[key] for key in ("name", "role", "state", "k3s", "node_name")),
+            one["name"],
+            one["role"],
+            "removed" if one.get("removed") else one["state"],
+            f"was {one['k3s']}" if one["state"] in ("failed", "left") else one["k3s"],
+            one["node_name"],
             _meaning(content, one),
         ]
         for one in sorted(content["nodes"], key=lambda one: (one["name"], one["id"]))

@@ -183,12 +183,12 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
     for former, now in back:
         yield _replaced(former, now, state, severity, is_removed=former in removed)
     if missed:
-        are = "is" if len(missed) == 1 else "are"
-        what = "out of the cluster on purpose" if are_out else "not heard from here"
+        were = "was" if len(missed) == 1 else "were"
+        what = f"{were} removed on purpose" if are_out else "cannot be heard from this machine"
         yield Finding(
             code="MESH-3305",
             severity=severity,
-            text=f"{', '.join(one.name for one in missed)} {are} {what}; {state}",
+            text=f"{', '.join(one.name for one in missed)} {what}; {state}",
             fix=fix,
             nodes=tuple(one.node for one in missed),
         )

@@ -554,7 +554,7 @@ def _before_any_order(
             if genesis.phase != "formed":
                 text = f"the control plane ({names}) to be complete"
             elif any(name not in sealed for name in WORKER_SECRETS):
-                text = f"a server ({names}) to hand over the agent-token"
+                text = "a server to hand over the agent-token"  # Its list of them may still be old.
             else:
                 text = f"a server ({names}) to answer"
             return _on_others(directory, text, servers)

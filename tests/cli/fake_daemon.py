@@ -264,7 +264,7 @@ PLAN: Json = {
     "kind": "Plan",
     "formed": True,
     "works": True,
-    "answer": "the cluster works, with 2 of 3 servers; it can lose no server",
+    "answer": "the cluster works, with 2 of 3 servers; it cannot lose a server",
     "servers": 3,
     "healthy": 2,
     "bears": 0,

@@ -8,7 +8,7 @@ from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import PLAN, ROTATION, STOLEN, TOKEN, FakeDaemon
 
 TEXT = """\
-the cluster works, with 2 of 3 servers; it can lose no server
+the cluster works, with 2 of 3 servers; it cannot lose a server
   address  10.0.0.50 moves from n1 to n2
 
 NODE  ROLE           THEN
@@ -75,12 +75,13 @@ def test_seats_are_changed_on_a_server(meshd: Meshd, daemon: FakeDaemon) -> None
     ran = meshd("roles", "set", "--control-plane", "3")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (
-        "servers wanted: 3; the servers are now n1, n2\n"
+        "servers wanted: 3; so far the servers are n1, n2\n"
         "the rest happens by itself: `meshd events --follow` shows each step\n"
     )
     ran = meshd("node", "remove", "n2", "--dry-run")
     assert (
-        ran.out == "this can be done: n2 will no longer be a server; the servers are now n1, n2\n"
+        ran.out
+        == "this can be done: n2 will no longer be a server; so far the servers are n1, n2\n"
     )
     assert [one["dry_run"] for one in daemon.posted] == [False, True]
     assert meshd("node", "remove", "n2", "--dead", "--undo").code == 2

@@ -205,7 +205,7 @@ def test_a_server_whose_meshd_is_stopped_counts_while_another_serves() -> None:
         found = forecast(node_in(world, 0), status, Supposed(lose=frozenset(lost)))
         return found.works, found.answer
 
-    works = "the cluster works, with 1 of 3 servers; it can lose no server"
+    works = "the cluster works, with 1 of 3 servers; it cannot lose a server"
     unseen = f"; k3s on {quiet.facts.name} is not seen"
     assert answer() == answer(off.node) == (True, works + unseen)
     assert answer(quiet.node)[0] is answer(me.node)[0] is False

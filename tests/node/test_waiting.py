@@ -97,7 +97,7 @@ def test_a_server_names_the_initialiser_and_what_it_lacks(
 
 def test_a_worker_names_the_control_plane() -> None:
     assert words(3, genesis("started")) == "the control plane (n0, n1, n2) to be complete"
-    assert words(3, genesis("formed")) == "a server (n0, n1, n2) to hand over the agent-token"
+    assert words(3, genesis("formed")) == "a server to hand over the agent-token"
     assert words(3, genesis("formed"), sealed=("agent-token",)) == "a server (n0, n1, n2) to answer"
 
 

@@ -123,7 +123,7 @@ def test_each_later_step_names_who_is_waited_for() -> None:
     table.seat(1, 2)
     table.look_around()
     assert table.machines[2].state.wait.text == (
-        "2 of 2 voters seen (n1, n2): a moment for the rest of the 3 machines, then a plan"
+        "2 of 2 voters seen (n1, n2): a few more seconds, in case the rest of 3 come"
     )
     table.wait(1.6)
     assert table.machines[1].state.wait.text == "1 of 2 promises for this node's plan (n1)"
