@@ -16,6 +16,7 @@ from tests.model.stage import (
     AT_ODDS,
     Play,
     forget_among_clones,
+    forget_the_start,
     formed,
     play,
     restart_what_a_reset_left_out,
@@ -36,7 +37,6 @@ ALL = range(160)
 SIEGES = range(1, 4 * 100, 4)  # One seed in four is a siege: scenario.siege_of.
 DUELS = range(3, 4 * 800, 4)  # And one a duel: scenario.duel_of.
 SITES = range(10, 16 * 100, 16)  # And one in 16 has several sites: scenario.sites_of.
-OTHERS = range(2, 4 * 1000, 4)
 DISASTERS = range(0, 4 * 400, 4)  # And one has a disaster once it has formed.
 REPAIRS = range(2, 32 * 100, 32)  # And one in 32 has servers that die once it has formed.
 CLONES = range(18, 32 * 100, 32)  # And one in 32 has machines with one hardware number.
@@ -52,7 +52,6 @@ _SEQUENCES = {
     DISASTERS: "the disasters",
     SITES: "the sites",
     ALL: "all seeds",
-    OTHERS: "those without a kind",
     SIEGES: "the sieges",
     DUELS: "the duels",
 }
@@ -62,7 +61,6 @@ KNOWN = {
     "no-journal": 543,
     "no-adoption": 7,
     "any-clock": 20,
-    "intends-too-early": 3302,
 }
 """Rare mutants are looked for from the first seed on that caught them."""
 
@@ -137,7 +135,6 @@ BY_SEED = {
     "down-unkept": (SAID, SIEGES),
     "give-up-unkept": (SAID, SIEGES),
     "intent-unkept": ("a start only by who meant it", ALL),
-    "intends-too-early": ("S1 one cluster-init in a generation", OTHERS),
     "one-vote-short": ("a record has a quorum's votes", ALL),
     "done-of-strangers": ("DONE names members of the plan", ALL),
     "done-of-nothing": ("DONE only of a cluster", DUELS),
@@ -188,6 +185,12 @@ FORGOTTEN = "a vote forgotten among clones"
 LEFT_OUT = "servers that a reset left out"
 """The one in which k3s ends on living servers that an operator took for dead."""
 
+PUT_BACK = "an initialiser that forgot its start"
+"""The one in which its disk is put back to a copy from before CLAIM."""
+
+TAKES = range(12)
+"""Seeds for schedules in which a race decides whether a mutant shows."""
+
 SCHEDULES = {
     **OVERLAPS,
     "k3s that ends again and again": (ENDS_AGAIN, "any-reading", 120.0),
@@ -224,6 +227,9 @@ CATCHES = (
     Catch(mutant="next-after-own-vote", check=S3B, schedule="voted, and restarted"),
     Catch(mutant="r2-never-gives-up", check="formed after healing", schedule=ENDLESS),
     Catch(mutant="r2-steps-count-again", check="formed after healing", schedule=COMES_AND_GOES),
+    Catch(
+        mutant="intends-too-early", check="S1 one cluster-init in a generation", schedule=PUT_BACK
+    ),
     Catch(mutant="room-for-two", check=S2, schedule=OPERATORS),
     Catch(mutant="forgets-who-it-was", check=S2, schedule=FORGOTTEN),
     Catch(
@@ -244,8 +250,10 @@ def find(catch: Catch) -> Found | None:
         return _see(catch, partial(vote_without, AT_ODDS))
     if catch.schedule == FORGOTTEN:
         return _see(catch, forget_among_clones)
-    if catch.schedule == LEFT_OUT:
-        return _see(catch, restart_what_a_reset_left_out)
+    if catch.schedule in (LEFT_OUT, PUT_BACK):
+        perform = forget_the_start if catch.schedule == PUT_BACK else restart_what_a_reset_left_out
+        takes = (_see(catch, partial(perform, seed=seed)) for seed in TAKES)
+        return next(filter(None, takes), None)
     return _perform(catch) if catch.schedule else _search(catch)
 
 

@@ -230,7 +230,9 @@ def forget_among_clones(*, until_s: float, without: str | None = None) -> World:
     return world
 
 
-def restart_what_a_reset_left_out(*, until_s: float, without: str | None = None) -> World:
+def restart_what_a_reset_left_out(
+    *, until_s: float, without: str | None = None, seed: int = 0
+) -> World:
     """An operator takes two living servers of three for dead, and resets etcd on the third.
 
     Then k3s ends on both, which still serve the old database, and their holders start it again.
@@ -240,7 +242,7 @@ def restart_what_a_reset_left_out(*, until_s: float, without: str | None = None)
     """
     strategy = BROKEN[without] if without is not None else MESHD
     with exchanged(strategy.broken):
-        world = _set(Play(nodes=3, quorum=3, control_plane=3), strategy, seed=0)
+        world = _set(Play(nodes=3, quorum=3, control_plane=3), strategy, seed=seed)
         world.timeline.run_until(30.0)
         assert formed(world)
         left, *others = world.machines
@@ -250,6 +252,28 @@ def restart_what_a_reset_left_out(*, until_s: float, without: str | None = None)
         for machine in others:
             machine.k3s.kill(power_cut=False)
             world.timeline.run_until(world.timeline.now + until_s / len(others))
+    return world
+
+
+def forget_the_start(*, until_s: float, without: str | None = None, seed: int = 0) -> World:
+    """The initialiser begins its cluster, and then gets its disk back from before CLAIM.
+
+    Raises:
+        Violation: a checker saw a promise broken.
+    """
+    strategy = BROKEN[without] if without is not None else MESHD
+    with exchanged(strategy.broken):
+        world = _set(Play(nodes=3, quorum=2, control_plane=1), strategy, seed=seed)
+        first = world.machines[0]
+        _never_ready(first)
+        image = faults.copy_disk(first)
+        while not world.checkers.decided("claim"):
+            image = faults.copy_disk(first)
+            world.timeline.run_until(world.timeline.now + 0.005)
+        world.timeline.run_until(world.timeline.now + 20.0)
+        assert world.checkers.starts == 1
+        faults.put_back(world, image, down_s=3.0)
+        world.timeline.run_until(world.timeline.now + until_s)
     return world
 
 

@@ -1,16 +1,25 @@
-"""Living servers that an operator took for dead never start their old database again."""
+"""Old disks begin nothing: not a database that a reset left out, and not a second cluster."""
 
 from __future__ import annotations
 
 import pytest
 
-from simulations.model.checkers import Violation
 from simulations.model.disaster import missing
-from tests.model.stage import restart_what_a_reset_left_out
+from tests.model.catches import CATCHES, LEFT_OUT, PUT_BACK, find
+from tests.model.stage import forget_the_start, restart_what_a_reset_left_out
 
 
-def test_k3s_that_ends_where_a_reset_left_it_out_joins_the_cluster_again() -> None:
-    world = restart_what_a_reset_left_out(until_s=120.0)
-    assert [*missing(world)] == []
-    with pytest.raises(Violation, match="S6"):
-        restart_what_a_reset_left_out(until_s=120.0, without="starts-old-databases")
+@pytest.mark.parametrize("seed", range(3))
+def test_k3s_that_ends_where_a_reset_left_it_out_joins_the_cluster_again(seed: int) -> None:
+    assert [*missing(restart_what_a_reset_left_out(until_s=120.0, seed=seed))] == []
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_an_initialiser_that_forgot_its_start_does_not_begin_again(seed: int) -> None:
+    assert forget_the_start(until_s=30.0, seed=seed).checkers.starts == 1
+
+
+@pytest.mark.parametrize("schedule", [LEFT_OUT, PUT_BACK])
+def test_without_its_rule_each_of_them_ends_badly(schedule: str) -> None:
+    (catch,) = [one for one in CATCHES if one.schedule == schedule]
+    assert find(catch) is not None
