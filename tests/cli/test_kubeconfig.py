@@ -356,7 +356,7 @@ def test_the_name_of_another_cluster_is_taken_by_force_only(
     (tmp_path / "k3s.yaml").write_text(k3s_file())
     ran = meshd("kubeconfig", str(path), "--merge")
     assert ran.code == 1
-    assert f"error[MESH-7049]: {path} is left as it is: there meshd-oak-7f3a9c12 is" in ran.err
+    assert f"error[MESH-7049]: {path} is left as it is: in it, meshd-oak-7f3a9c12 is" in ran.err
     assert path.read_text() == before
     assert meshd("kubeconfig", str(path), "--merge", "--force").code == 0
     assert OURS.authority in path.read_text()

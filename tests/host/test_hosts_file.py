@@ -67,7 +67,7 @@ def test_a_file_that_is_never_left_alone_is_not_touched(
 ) -> None:
     file.write_text("x\n")
     monkeypatch.setattr("time.sleep", lambda _: file.write_text(file.read_text() + "x\n"))
-    with pytest.raises(OSError, match="again and again"):
+    with pytest.raises(OSError, match="keeps rewriting"):
         put_names(NAMES)
     assert "meshd" not in file.read_text()
 
