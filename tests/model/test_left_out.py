@@ -15,8 +15,9 @@ def test_k3s_that_ends_where_a_reset_left_it_out_joins_the_cluster_again(seed: i
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_an_initialiser_that_forgot_its_start_does_not_begin_again(seed: int) -> None:
-    assert forget_the_start(until_s=30.0, seed=seed).checkers.starts == 1
+def test_an_initialiser_that_forgot_its_start_gives_the_attempt_up(seed: int) -> None:
+    world = forget_the_start(until_s=30.0, seed=seed)
+    assert [one.peer.genesis.state.generation for one in world.machines] == [2, 2, 2]
 
 
 @pytest.mark.parametrize("schedule", [LEFT_OUT, PUT_BACK])
