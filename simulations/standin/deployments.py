@@ -70,12 +70,12 @@ def misplaced(
     if not nodes:
         return
     known = {(pod["metadata"]["namespace"], pod["metadata"]["name"]): pod for pod in pods}
-    load = Counter(pod["spec"].get("nodeName") for pod in pods)
     for deployment in deployments:
-        for number in range(deployment["spec"].get("replicas", 1)):
-            wanted = _pod(deployment, number)
-            metadata = wanted["metadata"]
-            found = known.get((metadata["namespace"], metadata["name"]))
+        own = [_pod(deployment, number) for number in range(deployment["spec"].get("replicas", 1))]
+        held = [known.get((one["metadata"]["namespace"], one["metadata"]["name"])) for one in own]
+        # As Kubernetes does, it spreads the pods of one Deployment, whatever else runs.
+        load = Counter(one["spec"]["nodeName"] for one in held if one is not None)
+        for wanted, found in zip(own, held, strict=True):
             if found is None or found["spec"]["nodeName"] not in nodes:
                 target = min(nodes, key=lambda node: (load[node], node))
                 load[target] += 1

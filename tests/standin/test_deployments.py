@@ -49,3 +49,9 @@ def test_pods_are_spread_and_leave_a_lost_node_and_no_other() -> None:
     stayed = [pod for pod in pods if pod["spec"]["nodeName"] != "n1"]
     assert [pod for pod in stayed if pod in moved] == stayed
     assert list(misplaced([deployment(5)], pods, [])) == []
+
+
+def test_other_pods_keep_no_node_from_getting_one() -> None:
+    other = {"metadata": {"namespace": "kube-system", "name": "vip"}, "spec": {"nodeName": "n5"}}
+    nodes = ["n1", "n2", "n3", "n4", "n5"]
+    assert sorted(spread([*misplaced([deployment(5)], [other], nodes)])) == nodes
