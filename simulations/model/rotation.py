@@ -178,7 +178,9 @@ class Rotations(SeededFault):
         if self._chance("older meshd"):
             self._met("refused beside an older meshd")
             self._run(0.5)
-            if self._write(self._rng.choice(self._servers())):
+            server = self._rng.choice(self._servers())
+            is_heard = last.node in _node(server).directory.present()  # Else it counts as off.
+            if is_heard and self._write(server):
                 raise Violation(f"the token is replaced while {last.facts.name} cannot follow")
         upgrade(world, last)
 
