@@ -36,6 +36,8 @@ def secrets_of(settings: Settings) -> Iterator[str | bytes]:
     """Yield everything in `settings` that must never be shown."""
     yield settings.network.secret
     yield from settings.network.hidden
+    if settings.report_to is not None:
+        yield settings.report_to.partition("#")[2]
     for name, value in (*settings.k3s.env, *settings.k3s_agent.env):
         if _SECRET_NAME.search(name):
             yield value

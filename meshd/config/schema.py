@@ -29,6 +29,7 @@ from roles.limits import Limits
 
 Capability = Literal["vote", "join", "relay"]
 RelayService = Literal["auto", "always", "never"]
+Sites = Literal["together", "spread"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 _ROLES: dict[str, RoleWish] = {
@@ -49,6 +50,7 @@ _LOG_LEVELS: dict[str, LogLevel] = {
     "panic": "error",
 }
 _DISCOVERY: dict[str, Discovery] = {"lan": "lan", "seeds": "seeds", "dht": "dht"}
+_SITES: dict[str, Sites] = {"together": "together", "spread": "spread"}
 _RELAY_SERVICE: dict[str, RelayService] = {"auto": "auto", "always": "always", "never": "never"}
 
 KAIROS_NETWORK_ID = "kairos"
@@ -232,6 +234,14 @@ class Settings:
         "page, in metrics and in kubeconfig contexts.",
         default=None,
     )
+    report_to: str | None = setting(
+        "p2p.meshd.report_to",
+        values.report_address,
+        "Where this cluster reports how it is, once a minute: the line that the server of all "
+        "shops prints. If unset, nothing is reported.",
+        default=None,
+        secret=True,
+    )
     admins: tuple[str, ...] = setting(
         "p2p.meshd.admins",
         values.list_of(values.admin, unique=True),
@@ -267,6 +277,14 @@ class Settings:
         "Let the control plane's servers reach each other through relays. etcd is then slow, and "
         "stops when the relay does.",
         default=False,
+    )
+    sites: Sites = setting(
+        "p2p.meshd.sites",
+        values.choice(_SITES),
+        "Where the servers are, if the machines are at several sites. `together`: at one site, if "
+        "it has enough machines. `spread`: so that the cluster survives the loss of a site. "
+        "The same on all machines.",
+        default="together",
     )
     SCHEMA = Key(
         "p2p.meshd.schema",
@@ -310,11 +328,12 @@ class Settings:
     def critical_settings(self) -> tuple[tuple[str, str], ...]:
         """Return what must be equal on all servers, as (k3s flag or key, canonical value).
 
-        The overlay is only in it if it is used: older versions do not know it.
+        The overlay and the spread are only in it if they are used: older versions know neither.
         """
         of_k3s = critical_settings(self.k3s.args, embedded_registry=self.k3s.embedded_registry)
         overlay = (("p2p.meshd.overlay_cidr", str(self.overlay_range)),) if self.overlay else ()
-        return (*of_k3s, ("kubevip.eip", self.vip or ""), *overlay)
+        spread = (("p2p.meshd.sites", self.sites),) if self.sites == "spread" else ()
+        return (*of_k3s, ("kubevip.eip", self.vip or ""), *overlay, *spread)
 
     def unusual_settings(self) -> tuple[tuple[str, str], ...]:
         """Return those of `critical_settings` that are not the default."""

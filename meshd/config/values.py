@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, ip_address
 from typing import Generic, TypeVar
+from urllib.parse import urlsplit
 
 from meshd.config.age import looks_private, read_public_key
 from meshd.config.findings import Origin
@@ -42,6 +43,8 @@ _REST_OF_SECRET = re.compile(rf"{re.escape(HIDDEN)}(?:\s+(?!-)\S+)+")
 _DIGITS = re.compile(r"[0-9]{1,20}")
 _INTERFACE = re.compile(r"[^/\s]{1,15}")  # Linux, net/core/dev.c: dev_valid_name.
 _NODE_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?")  # RFC 1123.
+_REPORT_ADDRESS = re.compile(r"https?://[!-\"$->A-~]{1,2000}#[-\w]{12,128}", re.ASCII)
+_LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _VARIABLE = re.compile(r"[^\s=\0]+")
 _PLAIN_WORDS = re.compile(r"[!#-&(-\[\]-~ \t\r\n]*")  # ASCII without quotation marks and backslash.
 _RATE = re.compile(r"([1-9][0-9]{0,5})([kMG])bit")
@@ -186,6 +189,23 @@ def title(tree: Tree) -> str:
         raise Unfit(_found(scalar), fix)
     if not all(one.isprintable() or one in _JOINERS for one in found):
         raise Unfit("has invisible characters", fix)
+    return found
+
+
+@reader("an address such as https://fleet.example.com/#…", {"type": "string"})
+def report_address(tree: Tree) -> str:
+    """Read where reports go. What follows `#` is a secret, so no message repeats the value."""
+    fix = "copy the whole line that `meshd fleet serve` prints, with https:// and the part after #"
+    found = _scalar(tree, fix).text
+    try:
+        parts = urlsplit(found)
+        has_host = bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        has_host = False
+    if not (has_host and _REPORT_ADDRESS.fullmatch(found)):
+        raise Unfit("is not such an address", fix)
+    if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
+        raise Unfit("is not encrypted", fix)
     return found
 
 
