@@ -21,7 +21,7 @@ class Members:
 
     def __init__(self) -> None:
         self.outside: set[NodeId] = set()  # Who is on no roll from now on.
-        self.strangers: set[NodeId] = set()  # Of those, who came when the token was replaced.
+        self.strangers: dict[NodeId, int] = {}  # Those that came later, with their token's number.
         self.excused: set[NodeId] = set()  # Who was off while a server was stolen.
         self.misled: set[NodeId] = set()  # Of those, who heard the thief first: not promised.
         self._numbers: dict[NodeId, int] = {}  # Of the operator's rolls, by their keys.
@@ -70,14 +70,17 @@ class Members:
 
     def linked(self, machine: Machine, other: Machine) -> None:
         """Check a link that begins, or goes on."""
-        if other.node in self.outside and self._knows(machine):
+        if self._knows_outside(machine, other.node):
             name = machine.facts.name
             raise Violation(f"{name} knows the roll, and has a link with {other.facts.name}")
 
     def sealed(self, machine: Machine, recipient: NodeId) -> None:
         """Check who is given a secret."""
-        if recipient in self.strangers or (recipient in self.outside and self._knows(machine)):
+        if recipient in self.strangers or self._knows_outside(machine, recipient):
             raise Violation(f"{machine.facts.name} seals a secret to one that is outside")
 
-    def _knows(self, machine: Machine) -> bool:
-        return machine.node not in self.outside and self._follows.get(machine.node, 0) > 0
+    def _knows_outside(self, machine: Machine, node: NodeId) -> bool:
+        """Whether a member has heard of the roll that made the other's token worthless."""
+        if machine.node in self.outside or node not in self.outside:
+            return False
+        return self._follows.get(machine.node, 0) > self.strangers.get(node, 0)

@@ -310,10 +310,11 @@ class Rotations(SeededFault):
         ):
             self._met("a stranger comes with the old token")
             wipe(world, outcast, down_s=_OFF_S)
-            ticket = ticket_of(outcast.node, world.members.newest - 1)
+            replaced = world.members.newest - 1
+            ticket = ticket_of(outcast.node, replaced)
             outcast.facts = msgspec.structs.replace(outcast.facts, ticket=ticket)
             world.members.outside.add(outcast.node)
-            world.members.strangers.add(outcast.node)
+            world.members.strangers[outcast.node] = replaced
             self._let_loose(outcast)
         elif outcast is not None and not outcast.spec.hostile and self._chance("no rule"):
             self._let_loose(outcast)
