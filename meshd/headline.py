@@ -115,7 +115,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     if seats == 1:
         room = "has one server, and stalls without it"
     more = "".join(f" {text}" for text in _besides(status, nodes))
-    return Headline(tone="well", title="Everything runs.", detail=f"The cluster {room}.{more}")
+    return Headline(tone="well", title="The cluster runs.", detail=f"It {room}.{more}")
 
 
 def _wrong(

@@ -41,10 +41,9 @@ const why = (one, { pods, text }) => one.pods === 1 ? sentence(text)
 
 /** Return what to say first of machines and workloads together: the worse of the two. `plain` lines hold no commands. */
 export function withWork(headline, { state, problem }, work) {
-  const machines = headline.tone === "well" ? "All machines run." : headline.title;
   if (state !== "known") {
     const plain = state === "reading" ? "Asking Kubernetes what runs …" : `Which pods run is not known: ${problem}.`;
-    return { ...headline, title: machines, tone: headline.tone === "well" ? "open" : headline.tone, plain };
+    return { ...headline, tone: headline.tone === "well" ? "open" : headline.tone, plain };
   }
   const wrong = work.filter((one) => one.tone !== "well");
   if (!wrong.length) return headline;
@@ -53,7 +52,7 @@ export function withWork(headline, { state, problem }, work) {
   if (TONES.indexOf(headline.tone) <= TONES.indexOf(worst.tone)) return { ...headline, plain: title };
   const lead = wrong.length === 1 ? [why(worst, worst.reasons[0])]
     : wrong.slice(0, IN_TITLE).map((one) => `${one.label}: ${one.reasons[0].text}.`);
-  return { ...headline, tone: worst.tone, title, lead, detail: `${machines} ${headline.detail}` };
+  return { ...headline, tone: worst.tone, title, lead, detail: `${headline.title} ${headline.detail}` };
 }
 
 /** Say what runs on machines that are supposed to be off. */

@@ -12,7 +12,11 @@ PAST: Json = {
         "at_ms": 1_797_526_000_000,
         "picture": {
             "by": "aaaa1111",
-            "headline": {"tone": "well", "title": "Everything runs.", "detail": "All of it."},
+            "headline": {
+                "tone": "well",
+                "title": "The cluster runs.",
+                "detail": "All of it.",
+            },
             "network": {"id": "oak-7f3a9c12"},
             "nodes": {
                 "aaaa1111": {"id": "n1-id", "name": "n1", "says": "server", "state": "alive"}

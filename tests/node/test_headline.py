@@ -50,8 +50,8 @@ def test_a_formed_cluster_says_what_it_can_lose_then_what_it_lost() -> None:
     (lost, left, third), (worker, _) = seats(world)
     assert told(status_in(world, left)) == (
         "well",
-        "Everything runs.",
-        "The cluster can lose 1 server.",
+        "The cluster runs.",
+        "It can lose 1 server.",
     )
     down(world, lost)
     works = "The cluster works, with 2 of 3 servers. It cannot lose another server."
@@ -76,7 +76,7 @@ def test_an_upgrade_that_is_to_come_is_told_with_who_is_next() -> None:
     assert status.cluster.restarts[-1] == names(world, worker), "workers follow the servers"
     first, second, third = status.cluster.restarts
     said = f"k3s is restarted on {first}, then on {second} and {third}: {why}."
-    assert told(status) == ("well", "Everything runs.", f"The cluster can lose 1 server. {said}")
+    assert told(status) == ("well", "The cluster runs.", f"It can lose 1 server. {said}")
     causes = explain(node, Given(), "repair", None).causes
     (text,) = [one.text for one in causes if one.subject == "next"]
     assert text.startswith(f"k3s is restarted on {first}, then {second}, then {third}, when")
@@ -161,7 +161,7 @@ def test_a_stopped_meshd_is_no_lost_server_and_a_worker_is_given_up_after_a_day(
     )
     assert shown("control-plane", "left", 60) == f"meshd is stopped on {servers}."
     assert shown("worker", "failed", 60) == f"{workers} are off, or cut off."
-    assert shown("worker", "failed", 100_000) == "Everything runs."
+    assert shown("worker", "failed", 100_000) == "The cluster runs."
 
 
 def changed(status: Status, states: dict[str, LinkState]) -> Status:

@@ -127,7 +127,7 @@ class Scene:
         for machine in self.out:
             if plan.seat_of(self.world.machines[machine].node) is None:
                 assert self.name(machine) not in said.replace("takes its place", ""), said
-        if "Everything runs." in said:
+        if "The cluster runs." in said:
             wanted = status.cluster.control_plane_wanted
             assert wanted in (None, len(plan.seats)), said
 
@@ -148,7 +148,7 @@ def test_a_dead_server_is_missed_until_another_took_its_place() -> None:
     assert heir in {scene.name(one) for one in scene.servers()}, "it was the one that was named"
     scene.switch_on(dead)
     scene.run(200.0)
-    assert headline_of(status_in(scene.world, dead)).title == "Everything runs."
+    assert headline_of(status_in(scene.world, dead)).title == "The cluster runs."
 
 
 def test_who_was_taken_out_is_missed_by_nobody_and_hides_no_other() -> None:
@@ -159,7 +159,7 @@ def test_who_was_taken_out_is_missed_by_nobody_and_hides_no_other() -> None:
     scene.remove(dead)
     scene.run(300.0)
     here = next(scene.servers())
-    assert headline_of(status_in(scene.world, here)).title == "Everything runs."
+    assert headline_of(status_in(scene.world, here)).title == "The cluster runs."
     (worker, *_) = [one for one in seats_without(scene) if one not in scene.off]
     scene.switch_off(worker)
     scene.run(60.0)
@@ -187,7 +187,7 @@ def test_a_worker_that_was_reset_is_missed_by_nobody_until_it_is_back() -> None:
     worker, here = seats_without(scene)[0], next(scene.servers())
     scene.reset(worker)
     scene.run(60.0)
-    assert headline_of(status_in(scene.world, here)).title == "Everything runs."
+    assert headline_of(status_in(scene.world, here)).title == "The cluster runs."
     scene.switch_on(worker)
     scene.run(60.0)
     scene.switch_off(worker)
@@ -204,7 +204,7 @@ def test_a_server_that_was_reset_is_said_to_be_replaced() -> None:
     headline = headline_of(status_in(scene.world, here))
     assert (headline.tone, headline.title) == ("wait", "There are 2 of 3 servers.")
     scene.run(300.0)
-    assert headline_of(status_in(scene.world, here)).title == "Everything runs."
+    assert headline_of(status_in(scene.world, here)).title == "The cluster runs."
 
 
 def test_two_servers_that_wait_for_a_third_say_so() -> None:

@@ -48,7 +48,7 @@ def hundred(changes: int = 2000) -> Json:
         gone = {one for one in map(short.__getitem__, odd) if nodes[one]["state"] == "failed"}
         heard = {pair: way for pair, way in links.items() if gone.isdisjoint(pair.split())}
         worst = ", ".join(sorted(odd))
-        title = f"Somebody must look at {worst}." if odd else "Everything runs."
+        title = f"Somebody must look at {worst}." if odd else "The cluster runs."
         headline = {"tone": "wait" if odd else "well", "title": title, "detail": SAFE}
         now = {"at_ms": at_ms, "headline": headline, "nodes": nodes, "links": heard, **same}
         rows += diary.take(now)

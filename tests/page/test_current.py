@@ -52,10 +52,10 @@ def test_what_the_page_says_stays_true(browser: Any) -> None:
         page.locator("text=These pods would stop: till (1 of 1).").wait_for()
 
         daemon.plan = {"works": True, "answer": "the cluster works", "changes": []}
-        daemon.see("Everything runs again.")
+        daemon.see("The cluster runs again.")
         page.locator("h1", has_text="The cluster works.").wait_for()
         page.click("text=Back to the present")
-        page.locator("h1", has_text="Everything runs again.").wait_for()
+        page.locator("h1", has_text="The cluster runs again.").wait_for()
 
         now_s = page.evaluate("Date.now()") // 1000
         page.clock.set_fixed_time(now_s)

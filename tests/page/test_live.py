@@ -60,7 +60,7 @@ def test_it_says_what_status_says_while_things_happen(
             page.set_default_timeout(PATIENCE_S * 1000)
             page.goto(ui.link)
             first = Follower(page, client_of(nodes["n1"]))
-            first.until(lambda title: title == "Everything runs.")
+            first.until(lambda title: title == "The cluster runs.")
 
             status = client_of(nodes["n1"]).get("/v1/status")
             holder = status["vip"]["holder"]
@@ -80,12 +80,12 @@ def test_it_says_what_status_says_while_things_happen(
             seen.until(lambda title: title.startswith(f"{holder} is off"))
             page.locator(f'.map li:not(.gone) a:not([title="{holder}"]) .sign').wait_for()
             assert bench.demo("start", holder).code == 0
-            seen.until(lambda title: title == "Everything runs.")
+            seen.until(lambda title: title == "The cluster runs.")
             cut_off = next(name for name in nodes if name not in (holder, worker))
             assert bench.demo("cut", cut_off).code == 0
             seen.until(lambda title: cut_off in title)
             assert bench.demo("heal").code == 0
-            seen.until(lambda title: title == "Everything runs.")
+            seen.until(lambda title: title == "The cluster runs.")
             assert said == []
             record_property("page behind status, s", max(first.behind_s, seen.behind_s))
             ui.shutdown()

@@ -73,7 +73,7 @@ def test_it_says_that_it_hears_nothing_and_goes_on_without_a_gap(browser: Any) -
         page.set_default_timeout(PATIENCE_S * 1000)
         page.clock.install()
         page.goto(ui.link)
-        page.locator("h1", has_text="Everything runs.").wait_for()
+        page.locator("h1", has_text="The cluster runs.").wait_for()
         silent = page.locator("h1", has_text="has not answered since")
 
         daemon.stop()

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.lab_long
 PULLS = waiting("ImagePullBackOff")
 TILLS = [pod("till", number, node=f"n{number}-x") for number in (1, 2)]
 BROKEN = [pod(node="n1-x"), *(pod(number=n, node="n2-x", container=PULLS) for n in (1, 2))]
-WELL = {"tone": "well", "title": "Everything runs.", "detail": "The cluster can lose 1 server."}
+WELL = {"tone": "well", "title": "The cluster runs.", "detail": "It can lose 1 server."}
 OFF = {"tone": "wait", "title": "n2 is off.", "detail": "The cluster works."}
 UNKNOWN = {"state": "unknown", "problem": "k3s is away", "workloads": []}
 
@@ -36,12 +36,12 @@ def story(workloads: Json, headline: Json = WELL) -> Json:
 @pytest.mark.parametrize(
     ("told", "tone", "title", "more"),
     [
-        (story(as_told(*TILLS)), "well", "Everything runs.", "can lose 1 server"),
+        (story(as_told(*TILLS)), "well", "The cluster runs.", "can lose 1 server"),
         (story(as_told(*BROKEN)), "bad", "Not running: till-api (2 of 3).", "cannot be pulled"),
         (story(as_told(*TILLS), OFF), "wait", "n2 is off.", "Not running: till (1 of 2)."),
         (story(as_told(*BROKEN), OFF), "bad", "Not running: till-api (2 of 3).", "n2 is off."),
-        (story(UNKNOWN), "open", "All machines run.", "is not known: k3s is away."),
-        (story({**UNKNOWN, "state": "reading"}), "open", "All machines run.", "Asking Kubernetes"),
+        (story(UNKNOWN), "open", "The cluster runs.", "is not known: k3s is away."),
+        (story({**UNKNOWN, "state": "reading"}), "open", "The cluster runs.", "Asking Kubernetes"),
     ],
 )
 def test_the_first_sentence_is_the_worse_of_machines_and_pods(

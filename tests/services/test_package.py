@@ -110,7 +110,7 @@ def test_the_package_is_all_it_takes(package: Path) -> None:
         assert machine.say("stat --format '%U %a' /home/user/tool") == "nobody 4711"
         assert machine.say("ip -6 address show dev meshd0") == ""
         machine.wait_for("grep ' # by meshd$' /etc/hosts")
-        machine.wait_for("grep 'Everything runs' /etc/issue.d/meshd.issue")
+        machine.wait_for("grep 'The cluster runs' /etc/issue.d/meshd.issue")
         as_member = "setpriv --reuid nobody --regid meshd --clear-groups"
         machine.say(f"{as_member} meshd status; test $? -le 1")
 

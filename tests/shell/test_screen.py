@@ -18,14 +18,14 @@ def picture(title: str, name: str | None = "Shop 117, Leeds") -> dict[str, Any]:
         "by": "aa",
         "nodes": {"aa": {"name": "n1", "ip": "10.0.0.11"}},
         "network": {"id": "oak-1", "name": name},
-        "headline": {"tone": "well", "title": title, "detail": "The cluster can lose 1 server."},
+        "headline": {"tone": "well", "title": title, "detail": "It can lose 1 server."},
     }
 
 
 def test_agetty_prints_what_is_known_and_users_text_as_text(tmp_path: Path) -> None:
     if (agetty := shutil.which("agetty", path="/sbin:/usr/sbin")) is None:
         pytest.skip("agetty is not installed")
-    Screen(tmp_path, tmp_path / "reload").show(picture("Everything runs.", r"A\nb \4 C"))
+    Screen(tmp_path, tmp_path / "reload").show(picture("The cluster runs.", r"A\nb \4 C"))
     here, there = os.openpty()  # It prints to terminals alone.
     subprocess.run(
         [agetty, "--show-issue", "--issue-file", str(tmp_path / FILE)],
@@ -35,8 +35,8 @@ def test_agetty_prints_what_is_known_and_users_text_as_text(tmp_path: Path) -> N
     with os.fdopen(here, "rb", buffering=0) as terminal:
         shown = terminal.read(4096)
     assert shown.decode().split("\r\n") == [
-        r"A\nb \4 C: Everything runs.",
-        "The cluster can lose 1 server.",
+        r"A\nb \4 C: The cluster runs.",
+        "It can lose 1 server.",
         "This machine is n1, 10.0.0.11. `meshd status` says more.",
         "",
         "",
@@ -46,10 +46,10 @@ def test_agetty_prints_what_is_known_and_users_text_as_text(tmp_path: Path) -> N
 def test_the_prompt_is_printed_anew_after_a_change_alone(tmp_path: Path) -> None:
     reload = tmp_path / "reload"
     screen = Screen(tmp_path, reload)
-    screen.show(picture("Everything runs."))
+    screen.show(picture("The cluster runs."))
     reload.unlink()
-    screen.show(picture("Everything runs."))
+    screen.show(picture("The cluster runs."))
     assert not reload.exists()
     screen.show(picture("n2 is off."))
     assert reload.exists()
-    Screen(tmp_path / "nowhere", reload).show(picture("Everything runs."))
+    Screen(tmp_path / "nowhere", reload).show(picture("The cluster runs."))
