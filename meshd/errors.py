@@ -1,9 +1,10 @@
 """Failures an operator can act on, each with a stable code. Anything else is a bug: traceback.
 
 Codes: 1xxx configuration and token, 2xxx state and identity, 3xxx mesh, 4xxx genesis, 5xxx k3s,
-6xxx VIP, 7xxx command line and local API, 8xxx laboratory. A code keeps its meaning for ever, and
-its number is never reused. What each means, and what to do about it, is in codes/Nxxx.toml
-beside this module, sorted by code and without the values of one case: the message carries those.
+6xxx VIP, 7xxx command line and local API, 8xxx laboratory, 9xxx all shops. A code keeps its meaning
+for ever, and its number is never reused. What each means, and what to do about it, is in
+codes/Nxxx.toml beside this module, sorted by code and without the values of one case: the message
+carries those.
 An error carries a fix of its own only where more is known.
 """
 
@@ -34,7 +35,7 @@ def remedy(finding: Finding) -> str:
 
 def catalogue() -> str:
     """Return the entries of all codes, as TOML."""
-    return "\n".join(map(_chapter, "12345678"))
+    return "\n".join(map(_chapter, "123456789"))
 
 
 def _chapter(digit: str) -> str:

@@ -47,6 +47,7 @@ CHAPTERS = {
     "6": "Virtual address",
     "7": "Command line and local API",
     "8": "Laboratory",
+    "9": "All shops",
 }
 ENTRY = """
 
