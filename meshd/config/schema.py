@@ -283,7 +283,7 @@ class Settings:
         values.choice(_SITES),
         "Where the servers are, if the machines are at several sites. `together`: at one site, if "
         "it has enough machines. `spread`: so that the cluster survives the loss of a site. "
-        "The same on all machines.",
+        "The same on all machines, and fixed once the cluster has formed.",
         default="together",
     )
     SCHEMA = Key(

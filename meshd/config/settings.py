@@ -187,6 +187,14 @@ def _without_effect(settings: Settings, checked: Checked) -> Iterator[Flaw]:
 
 
 def _without_effect_on_kubevip(vip: KubeVip, checked: Checked) -> Iterator[Flaw]:
+    if checked.get(KEYS["p2p.meshd.sites"]) == "spread":
+        yield checked.about(
+            "p2p.meshd.sites",
+            "MESH-1028",
+            "p2p.meshd.sites: spread has no effect: all servers must be on the LAN that has "
+            "kubevip.eip",
+            "remove kubevip.eip to spread the servers, or p2p.meshd.sites to keep the address",
+        )
     if _takes_services_of_k3s(checked):
         yield checked.about(
             "kubevip.enableServices",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.config.loading import Load
+from tests.config.loading import Load, codes
 
 FILE = "p2p:\n  network_token: TOKEN\n"
 
@@ -13,3 +13,9 @@ def test_only_a_spread_sets_a_machine_apart_from_older_ones(load: Load) -> None:
     assert "p2p.meshd.sites" not in dict(silent.critical_settings())
     assert silent.settings_hash() == together.settings_hash() != spread.settings_hash()
     assert spread.unusual_settings() == (("p2p.meshd.sites", "spread"),)
+
+
+def test_a_spread_beside_a_virtual_address_is_said_to_have_no_effect(load: Load) -> None:
+    spread = f"{FILE}  meshd:\n    sites: spread\n"
+    assert "MESH-1028" not in codes(load(spread))
+    assert "MESH-1028" in codes(load(f"{spread}kubevip:\n  eip: 10.0.0.50\n"))
