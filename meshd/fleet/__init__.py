@@ -1,0 +1,1 @@
+"""All shops on one page: the server which only listens to them, and their list."""

@@ -1,0 +1,168 @@
+"""The list of shops is read as people save it, and what is wrong is named by its line."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import date
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from meshd.fleet.days import day_of
+from meshd.fleet.shops import FAULTS_MAX, LIST_SIZE_MAX_BYTES, SHOPS_MAX, Shop, read_shops, slug_of
+
+PLAIN = (
+    "name,address,phone,region,ring,ssh,closed until\n"
+    '"Leeds, Briggate",10.0.0.50,0113 496 0001,North,early,root@leeds,\n'
+    "Köln Süd,,,West,rest,,2027-01-31\n"
+)
+SHOPS = [
+    Shop(
+        name="Leeds, Briggate", slug="leeds-briggate", address="10.0.0.50", phone="0113 496 0001",
+        region="North", ring="early", ssh="root@leeds",
+    ),
+    Shop(
+        name="Köln Süd", slug="koln-sud", region="West", ring="rest", closed_until=date(2027, 1, 31)
+    ),
+]  # fmt: skip
+SEMICOLONS = PLAIN.replace(",", ";").replace('"Leeds; Briggate"', "Leeds, Briggate")
+HEAD, LEEDS, KOLN = PLAIN.splitlines(keepends=True)
+FORMS = {
+    "plain": PLAIN.encode(),
+    "mark": PLAIN.encode("utf-8-sig"),
+    "windows": SEMICOLONS.replace("\n", "\r\n").encode("cp1252"),
+    "old mac": PLAIN.replace("\n", "\r").encode(),
+    "unicode text": SEMICOLONS.replace(";", "\t").encode("utf-16"),
+    "sep": f"sep=;\n{SEMICOLONS}".encode(),
+    "title": f"Shops\nas of May, by Ann\n\n{SEMICOLONS}".encode(),
+    "empty rows": f"\n{HEAD},,,\n{LEEDS}\n{KOLN},,,,,,\n\x1a".encode(),
+    "two files in one": f"{HEAD}{LEEDS}\ufeff{HEAD}{KOLN}".encode(),
+    "comment": f"{HEAD}{LEEDS}# Germany\n{KOLN}".encode(),
+    "total": f"{PLAIN}Total,2\n".encode(),
+    "spaces": PLAIN.replace(",", " , ").replace("Leeds , ", "Leeds,\u00a0").encode(),
+    "line break": PLAIN.replace("Leeds, ", "Leeds,\n").encode(),
+    "decomposed": PLAIN.replace("ö", "o\u0308").encode(),
+    "nothing in words": PLAIN.replace("Süd,,,", "Süd,N/A,-,").encode(),
+    "kept as text": PLAIN.replace("0113", "'0113").encode(),
+    "german": f"Filiale,IP-Adresse,Tel.,Gebiet,Welle,SSH,Geschlossen bis\n{LEEDS}{KOLN}".encode(),
+    "more columns": "".join(f"x,{line}" for line in (HEAD, LEEDS, KOLN)).encode(),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_each_form_gives_the_same_shops(form: str) -> None:
+    found = read_shops(FORMS[form])
+    assert found.faults == ()
+    assert [replace(shop, line=0) for shop in found.shops] == SHOPS
+
+
+def test_names_alone_may_have_commas() -> None:
+    found = read_shops(b'Shop\nLeeds, Briggate\n"York, Minster"\n#117\n')
+    assert [shop.name for shop in found.shops] == ["Leeds, Briggate", "York, Minster", "#117"]
+
+
+def test_an_address_for_the_postman_is_left_out_and_named() -> None:
+    found = read_shops(b"name,address,country,region\nLeeds,12 Briggate,UK,North\n")
+    assert found.shops == (Shop(name="Leeds", slug="leeds", line=2, region="North"),)
+    assert found.notes == ("columns that are not read: “address”, “country”",)
+
+
+WRONG = {
+    "name,ring\nLeeds,a\n\n,b\n": "line 4: the shop has no name",
+    'name,x\nA,"1\n2"\nA,\n': "line 4: “A” is in line 2",
+    "name\nKöln\nKOLN\n": "line 3: “KOLN” is too like “Köln” in line 2",
+    "name,address\nA,10.0.0\n": "line 2: “10.0.0” is not an IP address",
+    "name,ring\nLeeds, Briggate,early\n": "line 2: it has 3 cells, but there are 2 columns",
+    'name,ring\nA,\n"B,\nC,\n': "line 3: a quotation mark is never closed",
+    "name,ssh\nA,-oProxyCommand=x\n": "line 2: “-oProxyCommand=x” is not a destination",
+    "name,ssh\nA,a;reboot\n": "is not a destination",
+    "name,phone\nA,4.41135E+11\n": "the spreadsheet rounded it",
+    "name,closed until\nA,01/02/2027\n": "may be 2027-01-02 or 2027-02-01",
+    "name\nA\x1b[2J\n": "line 2: the name “A?[2J” has invisible characters",
+    "name\nKÃ¶ln\n": "an earlier program misread",
+    "name\n#REF!\n": "the error of a formula",
+    f"name\n{'x' * 65}\n": "is longer than 64 characters",
+    "shop,name\n117,Ann\n": "line 1: both “shop” and “name” may be the column “name”",
+    "Leeds,North\nYork,North\n": "no column is called “name” (line 1 has “Leeds”, “North”)",
+    "name,ring\n": "there is no shop",
+    "": "it is empty",
+    "PK\x03\x04": "it is a workbook",
+}
+
+
+@pytest.mark.parametrize("text", WRONG)
+def test_a_fault_is_named(text: str) -> None:
+    (fault,) = read_shops(text.encode()).faults
+    assert WRONG[text] in fault
+
+
+@pytest.mark.parametrize(
+    ("name", "encoding"),
+    [("Москва", "cp1251"), ("Wrocław", "cp1250"), ("Zürich", "mac_roman"), ("東京", "shift_jis")],
+)
+def test_another_code_page_is_refused(name: str, encoding: str) -> None:
+    (fault,) = read_shops(f"name\n{name}\n".encode(encoding)).faults
+    assert fault.startswith("line 2: its letters are not UTF-8")
+
+
+def test_a_shop_with_a_wrong_cell_stays_in_the_list() -> None:
+    found = read_shops(b"name,phone,closed until\nLeeds,0113,soon\n")
+    assert found.shops == (Shop(name="Leeds", slug="leeds", line=2, phone="0113"),)
+    assert len(found.faults) == 1
+
+
+def test_the_limits_are_said() -> None:
+    assert read_shops(b"x" * (LIST_SIZE_MAX_BYTES + 1)).faults == ("it is larger than 8 MiB",)
+    assert "more than 50,000" in read_shops(b"name\n" + b"a\n" * (SHOPS_MAX + 1)).faults[0]
+    assert read_shops(b"name\n" + b"a\n" * 101).faults[FAULTS_MAX:] == ("and 80 more",)
+
+
+@given(st.binary() | st.text().map(str.encode))
+def test_no_content_raises(content: bytes) -> None:
+    found = read_shops(HEAD.encode() + content)
+    assert found.shops or found.faults
+
+
+SLUGS = {
+    "Kraków, Łąka 3": "krakow-laka-3",
+    "Straße": "strasse",
+    "İzmir": "izmir",
+    "../../etc/passwd": "etc-passwd",
+    "Москва 1": "москва-1",
+    "ガス": "ガス",
+    "NUL": "nul-shop",
+    "***": "shop-596f4162",
+}
+
+
+@pytest.mark.parametrize("name", SLUGS)
+def test_slugs_never_change(name: str) -> None:
+    assert slug_of(name) == SLUGS[name]
+
+
+@given(st.text(max_size=200))
+def test_a_slug_is_safe_as_a_file_name(name: str) -> None:
+    slug = slug_of(name)
+    assert 0 < len(slug.encode()) <= 120
+    assert slug[0] != "-"
+    assert not set(slug) & set("./\\ \0\n'\"$`*?:<>|%#&;")
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "2027-01-31", "2027/1/31", "31.01.2027", "31.1.27", "31/01/2027", "1/31/27", "20270131",
+        "2027-01-31 00:00:00", "2027-01-31T00:00:00Z", "31-Jan-27", "Sunday, January 31st, 2027",
+        "46418",
+    ],
+)  # fmt: skip
+def test_a_day_is_read_in_each_form(text: str) -> None:
+    assert day_of(text) == date(2027, 1, 31)
+
+
+def test_a_shop_is_closed_on_its_last_day() -> None:
+    midnight_ms = 1_801_440_000_000  # 2027-02-01.
+    assert SHOPS[1].is_closed(midnight_ms - 1)
+    assert not SHOPS[1].is_closed(midnight_ms)
+    assert not SHOPS[0].is_closed(0)
