@@ -29,6 +29,7 @@ def draft(
     overlay: bool = False,
     seeds: Sequence[str] = (),
     name: str | None = None,
+    report_to: str | None = None,
 ) -> str:
     """Return the text of a cloud-config.
 
@@ -41,6 +42,7 @@ def draft(
         overlay: whether k3s uses meshd's overlay, which reaches machines behind a NAT.
         seeds: multiaddrs to ask first.
         name: what people call the cluster.
+        report_to: the line that `meshd fleet serve` prints.
 
     Raises:
         ConfigError: the token is wrong.
@@ -61,7 +63,8 @@ def draft(
         size = known if control_plane is None else control_plane
         text = "".join(token.split())
     bound = nodes_max if token is not None else None
-    content = _content(text, size, vip, _own_keys(name, bound, seeds) + _vpn(vip, overlay=overlay))
+    own = _own_keys(name, report_to, bound, seeds)
+    content = _content(text, size, vip, own + _vpn(vip, overlay=overlay))
     wrong = examine(read_text(content, Path("the new file"))).errors
     if wrong:
         raise _on_the_command_line(Misconfigured(structs.replace(wrong[0], origin=None)))
@@ -117,11 +120,15 @@ def _content(token: str, control_plane: int, vip: str | None, more_keys: Sequenc
     return "\n".join(lines) + "\n"
 
 
-def _own_keys(name: str | None, nodes_max: int | None, seeds: Sequence[str]) -> list[str]:
+def _own_keys(
+    name: str | None, report_to: str | None, nodes_max: int | None, seeds: Sequence[str]
+) -> list[str]:
     """Return the lines of `p2p.meshd`."""
     lines = []
     if name := " ".join((name or "").split()):
         lines.append(f"    cluster_name: {json.dumps(name, ensure_ascii=False)}")
+    if report_to is not None:
+        lines.append(f"    report_to: {json.dumps(report_to)}")
     if nodes_max is not None:
         lines.append(f"    nodes_max: {nodes_max}")
     if seeds:
