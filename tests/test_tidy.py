@@ -26,6 +26,8 @@ FACES = {
         "roles.roll",
         "roles.seats",
         "roles.ranking",
+        "roles.plan",
+        "roles.sites",
     },
 }
 """What others may import of a package."""
