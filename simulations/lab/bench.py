@@ -195,7 +195,7 @@ def _cold_start(built: Laboratory, nodes: int) -> Iterator[Figure]:
     for name in names:
         built.start(name)
     for name in names:
-        until(f"{name} to see all", partial(_sees, built.node(name), *names))
+        until(f"{name} to see all", partial(_sees, built.node(name), *names), nodes=nodes)
     took_s = time.monotonic() - begun
     busy_s = [cpu_s(daemon_of(built.node(name))) for name in names]
     links = [links_made_and_ended(built.node(name)) for name in names]
@@ -209,7 +209,7 @@ def _cold_start(built: Laboratory, nodes: int) -> Iterator[Figure]:
 def _wave(built: Laboratory, names: Sequence[str]) -> None:
     """Boot those of these machines that are off; until the last ones see all."""
     for name in [name for name in names if built.start(name)]:
-        until(f"{name} to see all", partial(_sees, built.node(name), *names))
+        until(f"{name} to see all", partial(_sees, built.node(name), *names), nodes=len(names))
 
 
 def _settle(built: Laboratory, nodes: int) -> Figure:

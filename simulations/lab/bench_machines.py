@@ -55,8 +55,8 @@ def machines(
         laboratory.down(places)
 
 
-def until(what: str, holds: Callable[[], bool]) -> None:
-    """Look until it holds.
+def until(what: str, holds: Callable[[], bool], *, nodes: int = 3) -> None:
+    """Look until it holds; more seldom with many `nodes`, as each makes a look dearer.
 
     Raises:
         MeshdError: it does not within 60 s.
@@ -65,7 +65,7 @@ def until(what: str, holds: Callable[[], bool]) -> None:
     while not holds():
         if time.monotonic() > deadline:
             raise MeshdError("MESH-8011", f"not seen within {LIMIT_S:.0f} s: {what}")
-        time.sleep(POLL_S)
+        time.sleep(POLL_S * max(1, nodes // 3))
 
 
 def status_of(node: NodePlaces) -> Json:
