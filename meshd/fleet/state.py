@@ -1,0 +1,366 @@
+"""What is known of all shops: which report is believed, and which shop is silent. Pure.
+
+All times are the server's own, in milliseconds since 1970. Invariant: a shop changes only by a
+report that its newest known key signed or handed on to (docs/adr/0030), or by its silence.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Literal
+
+import msgspec
+
+from meshd.fleet.shops import SHOPS_MAX, Shop, slug_of
+from meshd.report import (
+    MACHINES_MAX,
+    NAME_MAX,
+    OLDER_KEYS_MAX,
+    Answer,
+    Next,
+    Refused,
+    Report,
+    Sender,
+    one_line,
+)
+
+State = Literal["well", "wait", "silent", "bad"]
+"""It runs; it needs nobody now; it is not heard; it needs somebody."""
+
+MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
+
+EVERY_S = 60
+OTHERS_EVERY_S = 1800
+"""How often the machine that speaks for a shop reports, and how often each other one does."""
+
+TAKEN_OVER_AFTER = 2.5
+SILENT_AFTER = 5
+"""In intervals of the machine that speaks."""
+
+RETURN_MS = 10 * MINUTE_MS
+"""After a start nobody is called silent for this long: shops wait up to 8 minutes between tries."""
+
+FAULT_AFTER_MS = 5 * MINUTE_MS
+"""A machine that restarts may call for help for a moment. What lasts this long is a fault."""
+
+SAVED_EVERY_MS = 15 * MINUTE_MS
+SPACING_MS = 5000
+LEAP_MS = 2 * MINUTE_MS
+"""Two looks are further apart only if the clock was set, or the server slept."""
+
+NEW_PER_HOUR_MAX = 1000
+"""Of shops that are not in the list."""
+
+UNSAVED_MAX = 100_000
+"""Changes that wait in memory while the disk takes none."""
+
+BACKUP_OLD_MS = 2 * DAY_MS
+CERTIFICATE_SOON_MS = 30 * DAY_MS
+
+
+class Said(msgspec.Struct, frozen=True, array_like=True):
+    """What is kept of each machine's last report."""
+
+    number: int
+    at_ms: int
+    backup_ms: int | None
+    certificate_end_ms: int | None
+
+
+class Change(msgspec.Struct, frozen=True, kw_only=True):
+    """One line of a shop's past."""
+
+    at_ms: int
+    shop: int  # Its `id`.
+    state: State  # From then on.
+    text: str
+
+
+class ShopState(msgspec.Struct, kw_only=True):
+    """One shop as it last said of itself. It is stored as it is: a new field needs a default."""
+
+    id: int  # For life, whatever becomes of its name and its token.
+    key: bytes
+    slug: str  # Names it in the list, in links and in commands; no two shops have the same.
+    name: str
+    state: State = "wait"
+    since_ms: int = 0  # Since when it is in that state; of a silent one, when it was last heard.
+    heard_ms: int = 0
+    fault_ms: int = 0  # When it last needed somebody, and had for `FAULT_AFTER_MS`; 0: never.
+    title: str = ""  # Its last words, also while it is silent.
+    detail: str = ""
+    next: Next | None = None
+    machines: int = 0
+    servers: int = 0
+    servers_ready: int = 0
+    meshd: str = ""  # `0.3.0`; while its machines differ, all of theirs with ", " between them.
+    meshd_since_ms: int = 0
+    k3s: str = ""  # Likewise: `v1.34.1+k3s1`.
+    k3s_since_ms: int = 0
+    replace: tuple[str, ...] = ()  # Machines that are dead, and whose work others do.
+    backup_ms: int | None = None
+    certificate_end_ms: int | None = None
+    retired: tuple[bytes, ...] = ()  # Keys of tokens that were replaced, the newest first.
+    speaker: str = ""  # The machine that is believed.
+    hears: tuple[str, ...] = ()  # The machines that it hears, itself included.
+    said: dict[str, Said] = {}
+    packed: bytes = b""  # Its last report, as it came.
+    saved_ms: int = 0
+
+    @property
+    def lacks_backup(self) -> bool:
+        """Whether it used to make backups, and had made none for two days when it was heard."""
+        return self.backup_ms is not None and self.heard_ms - self.backup_ms > BACKUP_OLD_MS
+
+    def certificates_end_soon(self, now_ms: int) -> bool:
+        """Whether the first of k3s' certificates ends within a month."""
+        end_ms = self.certificate_end_ms
+        return end_ms is not None and end_ms - now_ms < CERTIFICATE_SOON_MS
+
+
+class Fleet:
+    """All shops.
+
+    Args:
+        shops: as they were stored.
+        listed: the owner's list.
+        now_ms: from when on this server listens.
+        every_s: how often each shop is to report.
+    """
+
+    def __init__(
+        self,
+        shops: Iterable[ShopState] = (),
+        listed: Iterable[Shop] = (),
+        *,
+        now_ms: int,
+        every_s: int = EVERY_S,
+    ) -> None:
+        self.shops = {one.slug: one for one in shops}
+        self.listed = {one.slug: one for one in listed}
+        self.every_s = every_s
+        self._by_key = {one.key: one for one in self.shops.values()}
+        self._retired = {key: one for one in self.shops.values() for key in one.retired}
+        self._last_id = max((one.id for one in self.shops.values()), default=0)
+        self._strangers: deque[int] = deque(maxlen=NEW_PER_HOUR_MAX)
+        self._unsaved: dict[int, ShopState] = {}
+        self._changes: deque[Change] = deque(maxlen=UNSAVED_MAX)
+        self.began_ms = self._looked_ms = now_ms
+        self._begin(now_ms)
+
+    def line_of(self, shop: ShopState) -> Shop | None:
+        """Return what the owner's list says of a shop: ring, phone, region."""
+        return self.listed.get(shop.slug)
+
+    def is_awaited(self, shop: ShopState, now_ms: int) -> bool:
+        """Whether a shop was not heard since this server started, and still has time."""
+        patience_ms = max(RETURN_MS, SILENT_AFTER * self.every_s * 1000)
+        return shop.heard_ms <= self.began_ms and now_ms - self.began_ms <= patience_ms
+
+    def check(self, sender: Sender) -> None:
+        """Refuse a sender before anything of its report is read.
+
+        Raises:
+            Refused: 403, its key is strange or was replaced.
+        """
+        if sender.key in self._by_key:
+            return
+        if sender.key in self._retired:
+            raise Refused(403, "this shop's token was replaced, and the report has an older one")
+        if not sender.may_join and self._shop_of(sender) is None:
+            raise Refused(403, "this shop is new here, and the part after # in report_to is wrong")
+
+    def take(self, sender: Sender, report: Report, packed: bytes, now_ms: int) -> Answer:
+        """Take a report, and return when its machine is to come again.
+
+        Raises:
+            Refused: 403 as `check` says, or 429.
+        """
+        self.check(sender)
+        shop = self._shop_of(sender) or self._admit(sender, report, now_ms)
+        if shop.key != sender.key:
+            self._hand_on(shop, sender, now_ms)
+        picture = report.picture
+        before = shop.said.get(picture.by)
+        if before is not None and report.number <= before.number:
+            return Answer(again_s=0, after=before.number)  # Or its clock went back.
+        if before is not None and 0 <= now_ms - before.at_ms < SPACING_MS:
+            raise Refused(429, "this machine has reported within the last 5 seconds")
+        _note(shop, report, now_ms)
+        hears = {one for one, node in picture.nodes.items() if node.is_heard}
+        again_s = self.every_s
+        if self._is_believed(shop, picture.by, hears, now_ms):
+            shop.speaker, shop.hears, shop.packed = picture.by, tuple(sorted(hears)), packed
+            self._believe(shop, report, now_ms)
+        elif shop.speaker in hears:  # If not, this machine may soon be the only one.
+            again_s = max(OTHERS_EVERY_S, self.every_s)
+        return Answer(again_s=again_s, after=report.number)
+
+    def look(self, now_ms: int) -> None:
+        """Notice which shops have fallen silent. To be called every few seconds."""
+        if abs(now_ms - self._looked_ms) > LEAP_MS:
+            self._begin(now_ms)
+        self._looked_ms = now_ms
+        last_ms = now_ms - SILENT_AFTER * self.every_s * 1000
+        for shop in self.shops.values():
+            is_late = shop.heard_ms < last_ms and shop.state != "silent"
+            if is_late and not self.is_awaited(shop, now_ms):
+                self._become(shop, "silent", "", shop.heard_ms)
+
+    def forget(self, ids: Iterable[int]) -> None:
+        """Forget shops, with their keys."""
+        wanted = set(ids)
+        for shop in [one for one in self.shops.values() if one.id in wanted]:
+            del self.shops[shop.slug], self._by_key[shop.key]
+            self._retire(shop, ())
+            self._unsaved.pop(shop.id, None)
+
+    def unsaved(self) -> tuple[list[ShopState], list[Change]]:
+        """Return copies of what a restart must not forget, until `saved` is told of them."""
+        copies = [
+            msgspec.structs.replace(one, said=dict(one.said)) for one in self._unsaved.values()
+        ]
+        return copies, list(self._changes)
+
+    def saved(self, shops: Iterable[ShopState], changes: Sequence[Change]) -> None:
+        """Note that what `unsaved` returned is on the disk. What changed since is still not."""
+        for copy in shops:
+            if self._unsaved.get(copy.id) == copy:
+                del self._unsaved[copy.id]
+        written = set(map(id, changes))
+        self._changes = deque((one for one in self._changes if id(one) not in written), UNSAVED_MAX)
+
+    def _begin(self, now_ms: int) -> None:
+        """Give all shops time to come back, and let nothing have happened in the future."""
+        self.began_ms = now_ms
+        self._strangers.clear()
+        for shop in self.shops.values():
+            for name in ("heard_ms", "since_ms", "fault_ms", "meshd_since_ms", "k3s_since_ms"):
+                setattr(shop, name, min(getattr(shop, name), now_ms))
+
+    def _shop_of(self, sender: Sender) -> ShopState | None:
+        keys = (sender.key, *sender.older)
+        return next((self._by_key[one] for one in keys if one in self._by_key), None)
+
+    def _admit(self, sender: Sender, report: Report, now_ms: int) -> ShopState:
+        name = _name_of(report)
+        slug = self._free(slug_of(name))
+        if slug not in self.listed:
+            if len(self.shops) >= SHOPS_MAX:
+                raise Refused(429, f"this server has {SHOPS_MAX} shops, and takes no more")
+            is_full = len(self._strangers) == NEW_PER_HOUR_MAX
+            if is_full and now_ms - self._strangers[0] < HOUR_MS:
+                raise Refused(429, f"{NEW_PER_HOUR_MAX} shops that are not listed came in one hour")
+            self._strangers.append(now_ms)
+        self._last_id = max(self._last_id + 1, now_ms)  # Not that of one that was forgotten.
+        shop = ShopState(id=self._last_id, key=sender.key, slug=slug, name=name)
+        self.shops[slug] = self._by_key[sender.key] = shop
+        self._retire(shop, sender.older)
+        return shop
+
+    def _hand_on(self, shop: ShopState, sender: Sender, now_ms: int) -> None:
+        """Listen to a new key alone, and drop what a thief may have said with the old one."""
+        del self._by_key[shop.key]
+        shop.key, shop.said, shop.speaker, shop.hears = sender.key, {}, "", ()
+        self._by_key[shop.key] = shop
+        self._retire(shop, (*sender.older, *shop.retired))
+        self._record(shop, "Its token was replaced.", now_ms)
+
+    def _retire(self, shop: ShopState, keys: Iterable[bytes]) -> None:
+        for key in shop.retired:
+            if self._retired.get(key) is shop:
+                del self._retired[key]
+        shop.retired = tuple(dict.fromkeys(keys))[:OLDER_KEYS_MAX]
+        for key in shop.retired:
+            self._retired.setdefault(key, shop)
+
+    def _free(self, slug: str, own: str = "") -> str:
+        """Return the first name that no other shop has, or is to have by the list."""
+        found, number = slug, 1
+        while found != own and (found in self.shops or (number > 1 and found in self.listed)):
+            number += 1
+            found = f"{slug}-{number}"
+        return found
+
+    def _is_believed(self, shop: ShopState, by: str, hears: set[str], now_ms: int) -> bool:
+        """Whether a machine speaks for its shop. Of two halves, the larger one does."""
+        is_late = now_ms - shop.heard_ms > TAKEN_OVER_AFTER * self.every_s * 1000
+        if by == shop.speaker or not shop.speaker or is_late:
+            return True
+        return shop.speaker not in hears and len(hears) > len(set(shop.hears) - hears)
+
+    def _believe(self, shop: ShopState, report: Report, now_ms: int) -> None:
+        picture = report.picture
+        self._rename(shop, _name_of(report))
+        if shop.state == "bad" and now_ms - shop.since_ms >= FAULT_AFTER_MS:
+            shop.fault_ms = now_ms
+        is_first, shop.heard_ms = not shop.heard_ms, now_ms
+        shop.title, shop.detail = map(one_line, (picture.headline.title, picture.headline.detail))
+        shop.next = None
+        if picture.next is not None:
+            at_ms = picture.next.at_ms and picture.next.at_ms - picture.at_ms + now_ms
+            shop.next = Next(text=one_line(picture.next.text), at_ms=at_ms and max(at_ms, now_ms))
+        if _count(shop, report, now_ms) or abs(now_ms - shop.saved_ms) > SAVED_EVERY_MS:
+            shop.saved_ms, self._unsaved[shop.id] = now_ms, shop
+        if is_first or shop.state != picture.headline.tone:
+            self._become(shop, picture.headline.tone, shop.title, now_ms)
+
+    def _rename(self, shop: ShopState, name: str) -> None:
+        """Follow a new name; take the plain slug of the same name once it is free."""
+        slug = slug_of(name)
+        if name == shop.name and (slug == shop.slug or slug in self.shops):
+            return
+        slug = self._free(slug, own=shop.slug)
+        del self.shops[shop.slug]
+        shop.name, shop.slug = name, slug
+        self.shops[slug] = self._unsaved[shop.id] = shop
+
+    def _become(self, shop: ShopState, state: State, text: str, at_ms: int) -> None:
+        shop.state, shop.since_ms = state, at_ms
+        self._record(shop, text, at_ms)
+
+    def _record(self, shop: ShopState, text: str, at_ms: int) -> None:
+        self._changes.append(Change(at_ms=at_ms, shop=shop.id, state=shop.state, text=text[:200]))
+        self._unsaved[shop.id] = shop
+
+
+def _name_of(report: Report) -> str:
+    return one_line(report.name, NAME_MAX) or "A shop without a name"
+
+
+def _note(shop: ShopState, report: Report, now_ms: int) -> None:
+    """Keep what each machine knows of itself alone: its backups, and its certificates."""
+    picture = report.picture
+    backup_ms = report.backup_ms and min(report.backup_ms - picture.at_ms, 0) + now_ms
+    shop.said.pop(picture.by, None)
+    shop.said[picture.by] = Said(report.number, now_ms, backup_ms, report.certificate_end_ms)
+    if len(shop.said) > MACHINES_MAX:
+        del shop.said[next(iter(shop.said))]
+    recent = [one for one in shop.said.values() if now_ms - one.at_ms < 3 * HOUR_MS]
+    backups = [one.backup_ms for one in shop.said.values() if one.backup_ms]
+    ends = [one.certificate_end_ms for one in recent if one.certificate_end_ms]
+    shop.backup_ms, shop.certificate_end_ms = max(backups, default=None), min(ends, default=None)
+
+
+def _count(shop: ShopState, report: Report, now_ms: int) -> bool:
+    """Take the machines and their versions; return whether a version changed."""
+    nodes = report.picture.nodes.values()
+    heard = [one for one in nodes if one.is_heard]
+    shop.machines = sum(one.belongs for one in nodes)
+    shop.servers = sum(one.is_server for one in nodes)
+    shop.servers_ready = sum(one.is_server and one.k3s == "ready" for one in heard)
+    dead = [one for one in nodes if one.belongs and one.state == "failed" and not one.is_server]
+    shop.replace = tuple(sorted(one_line(one.name, NAME_MAX) for one in dead))[:20]
+    meshd = _versions(one.software.removeprefix("meshd ") for one in heard) or shop.meshd
+    k3s = _versions(one.k3s_version for one in heard) or shop.k3s
+    changed = (meshd, k3s) != (shop.meshd, shop.k3s)
+    if meshd != shop.meshd:
+        shop.meshd, shop.meshd_since_ms = meshd, now_ms
+    if k3s != shop.k3s:
+        shop.k3s, shop.k3s_since_ms = k3s, now_ms
+    return changed
+
+
+def _versions(said: Iterable[str]) -> str:
+    return one_line(", ".join(sorted(set(said) - {""})), NAME_MAX)

@@ -1,0 +1,171 @@
+"""The server's one SQLite file: what a restart must not forget.
+
+Invariant: each call is one transaction, so after a power cut the file has all of it or nothing.
+The commands beside a running server use the same file, and the server follows within seconds.
+"""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import msgspec
+
+from meshd.errors import MeshdError, in_words
+from meshd.fleet.state import DAY_MS, Change, ShopState
+
+FILE = "fleet.db"
+FORMAT = 1
+"""SQLite's `user_version`. A new field of a shop, or a new name in `kept`, leaves it as it is."""
+
+CHANGES_KEPT_MS = 90 * DAY_MS
+CHANGES_PER_SHOP_MAX = 1000
+
+_APPLICATION = 0x6D666C74  # "mflt"
+_TABLES = (
+    "CREATE TABLE shops (id INTEGER PRIMARY KEY, slug TEXT NOT NULL, shop BLOB NOT NULL)",
+    "CREATE TABLE changes (at_ms INTEGER, shop INTEGER, state TEXT, text TEXT)",
+    "CREATE INDEX changes_by_shop ON changes (shop)",
+    "CREATE TABLE forgotten (id INTEGER PRIMARY KEY)",
+    "CREATE TABLE kept (name TEXT PRIMARY KEY, value BLOB NOT NULL) WITHOUT ROWID",
+    f"PRAGMA application_id = {_APPLICATION}",
+    f"PRAGMA user_version = {FORMAT}",
+)
+_SHOP = msgspec.msgpack.Decoder(ShopState)
+
+
+class Store:
+    """The file in a folder. Any thread may call it; calls block.
+
+    Args:
+        folder: is made, with the file, if `create`.
+
+    Raises:
+        MeshdError: from here and from each method, if the file cannot be used.
+    """
+
+    def __init__(self, folder: Path, *, create: bool = False) -> None:
+        self.path = folder / FILE
+        self._lock = threading.Lock()
+        try:
+            if create:
+                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            if create and not self.path.exists():  # SQLite would let everybody read it.
+                os.close(os.open(self.path, os.O_CREAT | os.O_WRONLY, 0o600))
+            if not self.path.exists():
+                raise MeshdError("MESH-9001", f"there is no {self.path}")
+            self._db = sqlite3.connect(
+                self.path, timeout=30, isolation_level=None, check_same_thread=False
+            )
+        except (OSError, sqlite3.Error) as error:
+            raise self._unusable(error) from None
+        try:
+            self._prepare()
+        except MeshdError:
+            self.close()
+            raise
+
+    def close(self) -> None:
+        """Close the file."""
+        with self._lock:
+            self._db.close()
+
+    def recall(self, name: str) -> bytes | None:
+        """Return what was remembered under a name."""
+        with self._transaction() as db:
+            row = db.execute("SELECT value FROM kept WHERE name = ?", (name,)).fetchone()
+        return None if row is None else bytes(row[0])
+
+    def remember(self, name: str, value: bytes) -> None:
+        """Keep a value under a name; it is on the disk when this returns."""
+        with self._transaction("IMMEDIATE") as db:
+            db.execute("REPLACE INTO kept VALUES (?, ?)", (name, value))
+
+    def shops(self) -> list[ShopState]:
+        """Return all shops."""
+        with self._transaction() as db:
+            return [_SHOP.decode(row) for (row,) in db.execute("SELECT shop FROM shops")]
+
+    def save(self, shops: Sequence[ShopState], changes: Sequence[Change]) -> None:
+        """Write shops and add to their past, but for those that were forgotten meanwhile."""
+        rows = [(one.id, one.slug, msgspec.msgpack.encode(one)) for one in shops]
+        with self._transaction("IMMEDIATE") as db:
+            db.executemany("REPLACE INTO shops VALUES (?, ?, ?)", rows)
+            db.executemany(
+                "INSERT INTO changes VALUES (?, ?, ?, ?)", map(msgspec.structs.astuple, changes)
+            )
+            db.executemany(
+                "DELETE FROM changes WHERE shop = ?1 AND rowid <= (SELECT rowid FROM changes"
+                " WHERE shop = ?1 ORDER BY rowid DESC LIMIT 1 OFFSET ?2)",
+                [(one, CHANGES_PER_SHOP_MAX) for one in sorted({one.shop for one in changes})],
+            )
+            _drop_forgotten(db)
+
+    def changes(self, *, shop: int | None = None, limit: int) -> list[Change]:
+        """Return what happened to one shop or to all, the newest first."""
+        query = "SELECT * FROM changes ORDER BY rowid DESC LIMIT :limit"
+        if shop is not None:
+            query = "SELECT * FROM changes WHERE shop = :shop ORDER BY rowid DESC LIMIT :limit"
+        with self._transaction() as db:
+            rows = db.execute(query, {"shop": shop, "limit": limit}).fetchall()
+        return [Change(at_ms=at, shop=one, state=state, text=text) for at, one, state, text in rows]
+
+    def prune(self, now_ms: int) -> None:
+        """Delete the past that is older than 90 days, but for each shop's last change."""
+        with self._transaction("IMMEDIATE") as db:
+            db.execute(
+                "DELETE FROM changes WHERE at_ms < ?"
+                " AND rowid NOT IN (SELECT max(rowid) FROM changes GROUP BY shop)",
+                (now_ms - CHANGES_KEPT_MS,),
+            )
+
+    def forget(self, shop: int) -> None:
+        """Delete a shop and its past, and leave word of it for a server that runs."""
+        with self._transaction("IMMEDIATE") as db:
+            db.execute("REPLACE INTO forgotten VALUES (?)", (shop,))
+            _drop_forgotten(db)
+
+    def forgotten(self) -> set[int]:
+        """Return the ids of all shops that were ever forgotten."""
+        with self._transaction() as db:
+            return {one for (one,) in db.execute("SELECT id FROM forgotten")}
+
+    def _prepare(self) -> None:
+        with self._transaction("IMMEDIATE") as db:
+            if db.execute("SELECT count(*) FROM sqlite_master").fetchone() == (0,):
+                for statement in _TABLES:
+                    db.execute(statement)
+            (application,) = db.execute("PRAGMA application_id").fetchone()
+            (found,) = db.execute("PRAGMA user_version").fetchone()
+        if application != _APPLICATION:
+            raise MeshdError("MESH-9002", f"{self.path} is the database of another program")
+        if found != FORMAT:
+            what = f"{self.path} has format {found}, and this meshd reads format {FORMAT}"
+            raise MeshdError("MESH-9003", what)
+        try:
+            self._db.execute("PRAGMA journal_mode = WAL")
+            self._db.execute("PRAGMA synchronous = FULL")
+        except sqlite3.Error as error:
+            raise self._unusable(error) from None
+
+    @contextmanager
+    def _transaction(self, kind: str = "DEFERRED") -> Iterator[sqlite3.Connection]:
+        try:
+            with self._lock, self._db:
+                self._db.execute(f"BEGIN {kind}")
+                yield self._db
+        except (sqlite3.Error, msgspec.DecodeError) as error:
+            raise self._unusable(error) from None
+
+    def _unusable(self, error: Exception) -> MeshdError:
+        cause = in_words(error) if isinstance(error, OSError) else str(error)
+        return MeshdError("MESH-9002", f"{self.path} cannot be used", cause=cause)
+
+
+def _drop_forgotten(db: sqlite3.Connection) -> None:
+    db.execute("DELETE FROM shops WHERE id IN (SELECT id FROM forgotten)")
+    db.execute("DELETE FROM changes WHERE shop IN (SELECT id FROM forgotten)")

@@ -1,0 +1,263 @@
+"""What people and scripts read of all shops. Pure.
+
+`Shops` is a public contract: fields are only ever added. The rest is for the page alone.
+Invariant: a shop that is silent is never counted among those that run.
+"""
+
+from __future__ import annotations
+
+import heapq
+import tomllib
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from functools import cache
+from typing import Literal
+
+import msgspec
+
+from meshd.errors import catalogue
+from meshd.fleet.shops import slug_of
+from meshd.fleet.state import Change, Fleet, ShopState, State
+from meshd.report import Json, one_line, unpack
+
+DRAWN_MAX = 600
+"""Of more shops only the numbers are drawn."""
+
+LINES_MAX = 60
+NAMED_MAX = 50
+"""In a list of shops that are not well, or that were sought."""
+
+UNLISTED = "Not in the list"
+_WORST_FIRST = {"bad": 0, "silent": 1, "wait": 2}
+
+
+class ShopRow(msgspec.Struct, frozen=True, kw_only=True):
+    """One shop, with the names of `ShopState`. `expected`: it is listed, and has never reported."""
+
+    slug: str
+    name: str
+    state: State | Literal["expected"]
+    ring: str = ""
+    listed: bool = True
+    closed: bool = False  # By the list.
+    awaited: bool = False  # It was not heard since the server started, and still has time.
+    since_ms: int = 0
+    heard_ms: int = 0
+    fault_ms: int = 0
+    title: str = ""
+    meshd: str = ""
+    meshd_since_ms: int = 0
+    k3s: str = ""
+    k3s_since_ms: int = 0
+
+
+class Shops(msgspec.Struct, frozen=True, kw_only=True):
+    """The answer to `GET /v1/shops`."""
+
+    api_version: str = "meshd/v1"
+    kind: str = "Shops"
+    at_ms: int
+    shops: tuple[ShopRow, ...]
+
+
+def shops_of(fleet: Fleet, now_ms: int, ring: str | None = None) -> Shops:
+    """Return all shops by their slugs, or those of one ring."""
+    rows = []
+    for slug in sorted(fleet.shops.keys() | fleet.listed.keys()):
+        shop, line = fleet.shops.get(slug), fleet.listed.get(slug)
+        if ring is not None and (line is None or line.ring.casefold() != ring.casefold()):
+            continue
+        said: Json = {"state": "expected"}
+        if shop is not None:
+            names = [one for one in ShopRow.__struct_fields__ if one in ShopState.__struct_fields__]
+            said = {one: getattr(shop, one) for one in names}
+            said["awaited"] = fleet.is_awaited(shop, now_ms)
+        if line is not None:
+            said |= {"name": line.name, "ring": line.ring, "closed": line.is_closed(now_ms)}
+        rows.append(ShopRow(**said | {"slug": slug, "listed": line is not None}))
+    return Shops(at_ms=now_ms, shops=tuple(rows))
+
+
+def overview(fleet: Fleet, changes: Sequence[Change], now_ms: int) -> Json:
+    """Return all that the first page shows; `changes` are the newest of all shops."""
+    states = {slug: _state(fleet, slug, now_ms) for slug in (*fleet.listed, *fleet.shops)}
+    counts = Counter(states.values())
+    troubled = heapq.nsmallest(
+        NAMED_MAX,
+        (one for one in fleet.shops.values() if states[one.slug] in _WORST_FIRST),
+        key=lambda one: (_WORST_FIRST[one.state], -one.since_ms, one.slug),
+    )
+    worst = _name(fleet, troubled[0].slug) if troubled else ""
+    wanted = {one.shop for one in changes}
+    slugs = {one.id: one.slug for one in fleet.shops.values() if one.id in wanted}
+    awaited = (one for one in fleet.shops.values() if one.state != "silent")
+    return {
+        "at_ms": now_ms,
+        "headline": _headline(counts, worst),
+        "counts": counts,
+        "awaited": sum(fleet.is_awaited(one, now_ms) for one in awaited),
+        "troubled": [_brief(fleet, one.slug, now_ms) for one in troubled],
+        "lines": _lines(fleet, states),
+        "chores": list(_chores(fleet, now_ms)),
+        "versions": [*_versions(fleet, "k3s"), *_versions(fleet, "meshd")],
+        "changes": [
+            {**_told(one), "slug": slugs[one.shop], "name": _name(fleet, slugs[one.shop])}
+            for one in sorted(changes, key=lambda one: -one.at_ms)
+            if one.shop in slugs
+        ],
+    }
+
+
+def found(fleet: Fleet, sought: str, now_ms: int) -> Json:
+    """Return the shops whose names hold all of some words."""
+    words = slug_of(sought).split("-")
+    slugs = sorted(
+        slug
+        for slug in fleet.shops.keys() | fleet.listed.keys()
+        if all(word in slug for word in words)
+    )
+    shops = [_brief(fleet, one, now_ms) for one in slugs[:NAMED_MAX]]
+    return {"at_ms": now_ms, "count": len(slugs), "shops": shops}
+
+
+def one_shop(fleet: Fleet, slug: str, changes: Sequence[Change], now_ms: int) -> Json:
+    """Return all that is known of a shop that was heard or is listed; `changes` are its own."""
+    shop, line = fleet.shops.get(slug), fleet.listed.get(slug)
+    view = {"at_ms": now_ms, **_brief(fleet, slug, now_ms), "changes": list(map(_told, changes))}
+    view["unlisted"] = line is None and bool(fleet.listed)
+    if line is not None:
+        view |= {"region": line.region, "ring": line.ring, "ssh": line.ssh}
+    if shop is not None:
+        names = ("detail", "machines", "servers", "servers_ready", "meshd", "k3s", "replace")
+        view |= {one: getattr(shop, one) for one in (*names, "backup_ms", "certificate_end_ms")}
+        picture = unpack(shop.packed).picture
+        view["picture"] = _plain(msgspec.to_builtins(picture))
+        view["fixes"] = {one.code: _fixes().get(one.code) for one in picture.health.values()}
+    return view
+
+
+@cache
+def _fixes() -> dict[str, str]:
+    """Return what to do about each code. A shop has no say in it: people type these commands."""
+    return {code: entry["fix"] for code, entry in tomllib.loads(catalogue()).items()}
+
+
+def _plain(value: object) -> object:
+    if isinstance(value, dict):
+        return {one_line(key): _plain(one) for key, one in value.items()}
+    if isinstance(value, tuple):
+        return [_plain(one) for one in value]
+    return one_line(value) if isinstance(value, str) else value
+
+
+def _state(fleet: Fleet, slug: str, now_ms: int) -> str:
+    shop = fleet.shops.get(slug)
+    if shop is None:
+        return "expected"
+    line = fleet.line_of(shop) if shop.state == "silent" else None
+    return "closed" if line is not None and line.is_closed(now_ms) else shop.state
+
+
+def _name(fleet: Fleet, slug: str) -> str:
+    """Return the owner's name for a shop; the second one of a name says that it is."""
+    if slug in fleet.listed:
+        return fleet.listed[slug].name
+    name = fleet.shops[slug].name
+    return name if slug_of(name) == slug else f"{name} ({slug.rpartition('-')[2]})"
+
+
+def _brief(fleet: Fleet, slug: str, now_ms: int) -> Json:
+    brief: Json = {"slug": slug, "name": _name(fleet, slug), "state": _state(fleet, slug, now_ms)}
+    if (line := fleet.listed.get(slug)) is not None:
+        brief |= {"phone": line.phone, "closed_until": line.closed_until}
+    if (shop := fleet.shops.get(slug)) is not None:
+        brief |= {one: getattr(shop, one) for one in ("since_ms", "heard_ms", "title", "next")}
+    return brief
+
+
+def _told(change: Change) -> Json:
+    return {"at_ms": change.at_ms, "state": change.state, "text": change.text}
+
+
+def _headline(counts: Counter[str], worst: str) -> Json:
+    """Return the one thing to know now; `worst` is the first of the shops that are not well."""
+
+    def said(state: str, one: str, many: str) -> str:
+        number = counts[state]
+        return "" if not number else f"1 {one}." if number == 1 else f"{number:,} {many}."
+
+    sentences = {
+        "bad": said("bad", "shop needs somebody", "shops need somebody"),
+        "silent": said("silent", "shop is silent", "shops are silent"),
+        "well": said("well", "shop runs", "shops run"),
+        "wait": said("wait", "is recovering", "are recovering"),
+        "closed": said("closed", "is closed", "are closed"),
+        "expected": said("expected", "has not reported yet", "have not reported yet"),
+    }
+    tone = next((one for one in ("bad", "silent", "well", "wait") if counts[one]), "none")
+    title = sentences.pop(tone, "No shop has reported yet." if not counts["closed"] else "")
+    if tone in ("bad", "silent") and counts[tone] == 1:
+        title = title.replace("1 shop", worst)
+    elif tone == "well" and len(+counts) == 1:
+        title = f"All {title}" if counts[tone] > 1 else "The shop runs."
+    elif tone == "wait":
+        title = said("wait", "shop is recovering", "shops are recovering")
+    calm = ["Nobody is needed."] if tone in ("well", "wait") else []
+    detail = " ".join(filter(None, (*sentences.values(), *calm)))
+    return {"tone": tone, "title": title or "No shop is open.", "detail": detail}
+
+
+def _lines(fleet: Fleet, states: dict[str, str]) -> list[Json]:
+    """Return one line for each region; that of the shops which are not listed comes last."""
+    regions: defaultdict[str, list[str]] = defaultdict(list)
+    for line in fleet.listed.values():
+        regions[line.region].append(line.slug)
+    names = sorted(regions, key=lambda one: (not one, one.casefold()))
+    lines = [(one or "Other" * (len(names) > 1), regions[one]) for one in names]
+    if len(lines) > LINES_MAX:
+        others = [slug for _, slugs in lines[LINES_MAX - 1 :] for slug in slugs]
+        lines[LINES_MAX - 1 :] = [("Other", others)]
+    if unlisted := [one for one in fleet.shops if one not in fleet.listed]:
+        lines.append((UNLISTED if fleet.listed else "", unlisted))
+    drawn: list[Json] = []
+    for name, slugs in lines:
+        drawn.append({"name": name, "counts": Counter(states[one] for one in slugs)})
+        if len(states) <= DRAWN_MAX or (name == UNLISTED and len(slugs) <= NAMED_MAX):
+            drawn[-1]["shops"] = [(one, _name(fleet, one), states[one]) for one in sorted(slugs)]
+    return drawn
+
+
+def _chores(fleet: Fleet, now_ms: int) -> Iterator[Json]:
+    """Yield what can wait until somebody has time."""
+    shops = fleet.shops.values()
+    for text, those in (
+        ("A machine is off, and others do its work", [one for one in shops if one.replace]),
+        ("No backup for two days", [one for one in shops if one.lacks_backup]),
+        (
+            "Certificates expire within a month",
+            [one for one in shops if one.certificates_end_soon(now_ms)],
+        ),
+    ):
+        if those:
+            slugs = sorted(one.slug for one in those)[:NAMED_MAX]
+            named = [(one, _name(fleet, one)) for one in slugs]
+            yield {"text": text, "count": len(those), "shops": named}
+
+
+def _versions(fleet: Fleet, program: str) -> Iterator[Json]:
+    """Yield which versions run; of one that a single ring tries, since when and how well."""
+    running: defaultdict[str, list[ShopState]] = defaultdict(list)
+    for shop in fleet.shops.values():
+        running[getattr(shop, program)].append(shop)
+    running.pop("", None)
+    for place, version in enumerate(sorted(running, key=lambda one: -len(running[one]))[:4]):
+        those = running[version]
+        about: Json = {"program": program, "version": version, "count": len(those)}
+        rings = {line.ring if line else "" for line in map(fleet.line_of, those)} if place else ()
+        if len(rings) == 1 and "" not in rings:
+            since = [getattr(one, f"{program}_since_ms") for one in those]
+            faults = sum(one.fault_ms > at_ms for one, at_ms in zip(those, since, strict=True))
+            silent = sum(one.state == "silent" for one in those)
+            about |= {"ring": min(rings), "since_ms": max(since)}
+            about |= {"faults": faults, "silent": silent}
+        yield about
