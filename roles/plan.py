@@ -94,6 +94,15 @@ def in_words(limits: VoteLimits) -> str:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class Location:
+    """Where a machine is, as the asking node sees it."""
+
+    site: str = ""  # The same for all machines on one LAN; empty while there is no other site.
+    is_guess: bool = False  # It is taken to be beside the asking node, and no link shows that yet.
+    far: frozenset[NodeId] = frozenset()  # Nodes to which the round trip is too long for etcd.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Candidate:
     """What a node publishes about itself as far as voting and ranking need it."""
 
@@ -112,7 +121,7 @@ class Candidate:
     name: str = ""  # As operators call it; the node name if empty.
     fuse: bool = False  # A process of its own ends k3s there when the forming lease does.
     blocked: str | None = None  # Why this machine cannot be a server, as it found out itself.
-    settings: tuple[tuple[str, str], ...] = ()  # Those that are not the default, for words only.
+    settings: tuple[tuple[str, str], ...] = ()  # Those that are not the default.
     vip_interface: str = ""  # The network interface there that the VIP would be on, if any may be.
     apart: frozenset[NodeId] = frozenset()  # Nodes that no direct path joins with it.
     network: Literal["lan", "overlay"] = "lan"  # On which its address is.
@@ -120,6 +129,7 @@ class Candidate:
     excludes: frozenset[NodeId] = frozenset()  # An operator there took them out of the count.
     met: frozenset[NodeId] = frozenset()  # Nodes with one of these marks that it has heard of.
     beside: frozenset[NodeId] = frozenset()  # Those of them that it was connected with.
+    location: Location = Location()
 
     @property
     def shown(self) -> str:

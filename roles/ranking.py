@@ -13,12 +13,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from random import Random
 from types import MappingProxyType
 
 from ledger import Instant, NodeId
 from roles.plan import SERVER_WISHES, Bounds, Candidate, ClusterPlan, Seat, vote_pace
+from roles.sites import FAR_MS, by_site, largest_site
 from roles.state import NEVER, Wait
 
 SERVER_MEMORY_MIN_MIB = 1843
@@ -29,10 +30,14 @@ NOBODY: Mapping[NodeId, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class Ranking:
-    """Which machines may hold a seat, best first, and why the others may not."""
+    """Which machines may hold a seat, best first, and why the others may not.
+
+    `moved` says why the sites give a machine a seat that it would lack by its rank, or take one.
+    """
 
     eligible: tuple[Candidate, ...]
     refused: Mapping[NodeId, str]
+    moved: Mapping[NodeId, str] = field(default_factory=dict)
 
     def explain(self, node: NodeId, *, control_plane: int) -> str:
         """Return in words what `node` becomes and why."""
@@ -40,7 +45,8 @@ class Ranking:
             return f"worker: {self.refused[node]}"
         for place, candidate in enumerate(self.eligible, start=1):
             if candidate.node == node:
-                return _place(candidate, place, control_plane)
+                why = f"; {self.moved[node]}" if node in self.moved else ""
+                return _place(candidate, place, control_plane) + why
         return "not a candidate: nothing is known about it"
 
 
@@ -51,9 +57,62 @@ def rank(
     vip: str | None = None,
     failed_before: Mapping[NodeId, int] = NOBODY,
     had_turn: Collection[NodeId] = (),
-    together: bool | None = None,
 ) -> Ranking:
     """Order the machines that may hold a seat, and say why the others may not.
+
+    `_by_merit` says which may, and which are better. Where there are several sites, those choose
+    among machines that are equally welcome (`roles.sites`), and `had_turn` decides only which one
+    is first. A virtual address lives on one LAN, so with it only the largest site has servers.
+    """
+    merit = _by_merit(
+        candidates, control_plane, vip, failed_before, had_turn, several=control_plane > 1
+    )
+    if control_plane == 1 or len({c.location.site for c in merit.eligible}) <= 1:
+        return merit
+    ranked = sorted(merit.eligible, key=lambda c: _merit(c, failed_before, (), 0))
+    if vip is not None:
+        home = [c for c in ranked if c.location.site == largest_site(ranked)]
+        away = {c.node: _away_from(vip, home) for c in ranked if c not in home}
+        return Ranking(
+            eligible=tuple(c for c in merit.eligible if c.node not in away),
+            refused=dict(sorted({**merit.refused, **away}.items())),
+        )
+    tiers = {c.node: _merit(c, failed_before, (), 0)[1:4] for c in ranked}
+    order = by_site(ranked, control_plane, tiers)
+    first = next((c for c in order if c.node not in had_turn), order[0])
+    if first is not order[0]:
+        order = by_site(merit.eligible, control_plane, tiers, first=first)
+    moved = _moved(ranked[:control_plane], order[:control_plane])
+    return Ranking(eligible=tuple(order), refused=merit.refused, moved=moved)
+
+
+def _away_from(vip: str, home: Sequence[Candidate]) -> str:
+    names = ", ".join(sorted(candidate.shown for candidate in home))
+    return f"it is not on the LAN of {names}, where the virtual address {vip} is"
+
+
+def _moved(best: Sequence[Candidate], chosen: Sequence[Candidate]) -> dict[NodeId, str]:
+    """Say why others are chosen than the best."""
+    if len({candidate.location.site for candidate in chosen}) == 1:
+        comes, goes = "its site can fill all seats", "the servers stay together at another site"
+    else:
+        comes = "the seats are spread over the sites"
+        goes = f"{comes}, and its own has its share"
+    return {c.node: comes for c in chosen if c not in best} | {
+        c.node: goes for c in best if c not in chosen
+    }
+
+
+def _by_merit(
+    candidates: Sequence[Candidate],
+    control_plane: int,
+    vip: str | None,
+    failed_before: Mapping[NodeId, int] = NOBODY,
+    had_turn: Collection[NodeId] = (),
+    *,
+    several: bool,
+) -> Ranking:
+    """Rank the candidates, at whichever sites they are.
 
     The order is by role (control plane before automatic), then memory, cores and node id. After all
     others come machines whose clock is wrong, because their k3s waits; then those in
@@ -62,9 +121,8 @@ def rank(
 
     Servers must agree on cluster-critical settings, so only the largest such group is eligible; in
     a tie, the group of the best-ranked candidate. Each needs an address of its own that is not
-    `vip`, all of one IP version, and a direct path to each other one. A single server has no such
-    partners: after its role, it ranks by how many machines it reaches directly. `together` says
-    whether there will be several servers; by default `control_plane` says it.
+    `vip`, all of one IP version, and a short, direct path to each other one. Unless there are to be
+    `several`: a single server ranks, after its role, by how many machines it reaches directly.
     """
     refused: dict[NodeId, str] = {}
     fit = []
@@ -77,12 +135,10 @@ def rank(
     refused |= _sharing_addresses(fit)
     refused |= _of_other_family([c for c in fit if c.node not in refused])
     alone = [c for c in fit if c.node not in refused]
-    if together is None:
-        together = control_plane > 1
     ordered = sorted(
-        alone, key=lambda c: _merit(c, failed_before, had_turn, 0 if together else len(c.apart))
+        alone, key=lambda c: _merit(c, failed_before, had_turn, 0 if several else len(c.apart))
     )
-    if together:
+    if several:
         ordered, behind = _joined_directly(ordered)
         refused |= behind
     chosen = largest_settings_group(ordered)
@@ -182,7 +238,7 @@ def _of_other_family(fit: Sequence[Candidate]) -> dict[NodeId, str]:
 
 
 def _joined_directly(ranked: Sequence[Candidate]) -> tuple[list[Candidate], dict[NodeId, str]]:
-    """Leave out as few as possible until all that stay reach each other without a relay.
+    """Leave out as few as possible until all that stay reach each other directly, and soon.
 
     The one apart from the most others goes first; of equals, the one that ranks last.
     """
@@ -190,18 +246,21 @@ def _joined_directly(ranked: Sequence[Candidate]) -> tuple[list[Candidate], dict
     refused: dict[NodeId, str] = {}
     while True:
         nodes = {candidate.node for candidate in stay}
-        counts = [len(candidate.apart & nodes) for candidate in stay]
+        counts = [len((one.apart | one.location.far) & nodes) for one in stay]
         if not any(counts):
             return stay, refused
         worst = max(range(len(stay)), key=lambda place: (counts[place], place))
         odd = stay.pop(worst)
-        refused[odd.node] = _behind_relays(odd, stay)
+        refused[odd.node] = _out_of_reach(odd, stay)
 
 
-def _behind_relays(candidate: Candidate, others: Sequence[Candidate]) -> str:
-    """Say that only relays join a candidate with some of the others; name these."""
-    names = ", ".join(sorted(other.shown for other in others if other.node in candidate.apart))
-    return f"it reaches {names} only through relays"
+def _out_of_reach(candidate: Candidate, others: Sequence[Candidate]) -> str:
+    """Say that only relays, or long lines, join a candidate with some of the others; name these."""
+    relayed = sorted(other.shown for other in others if other.node in candidate.apart)
+    if relayed:
+        return f"it reaches {', '.join(relayed)} only through relays"
+    far = sorted(other.shown for other in others if other.node in candidate.location.far)
+    return f"a round trip to {', '.join(far)} takes more than {FAR_MS} ms"
 
 
 def _unfit(candidate: Candidate, control_plane: int, vip: str | None) -> str | None:
@@ -284,24 +343,28 @@ def rank_spares(plan: ClusterPlan, here: Sequence[Candidate]) -> Ranking:
     servers = [c for c in here if plan.seat_of(c.node)]
     seats = max((c.bounds.control_plane for c in servers), default=0)
     seated = {c.node for c in servers}
-    far = [c for c in here if c.node not in seated and c.apart & seated]
-    near = [c for c in here if c not in far]
-    ranking = rank(near, control_plane=seats or len(plan.seats), vip=plan.vip, together=True)
+    far = [c for c in here if c.node not in seated and (c.apart | c.location.far) & seated]
+    others = {c.node: _out_of_reach(c, servers) for c in far}
+    if plan.vip is not None and servers:
+        site = largest_site(servers)
+        why = _away_from(plan.vip, [c for c in servers if c.location.site == site])
+        others = {c.node: why for c in here if c.location.site != site} | others
+    near = [c for c in here if c.node in seated or c.node not in others]
+    ranking = _by_merit(near, seats or len(plan.seats), plan.vip, several=True)
     free = [c for c in ranking.eligible if plan.seat_of(c.node) is None]
     names = Counter([c.node_name for c in free] + [seat.node_name for seat in plan.seats])
-    others = {
+    others |= {
         c.node: "its cluster-critical k3s settings differ from the cluster's"
         for c in free
         if c.settings_hash != plan.settings_hash
     }
-    others |= {c.node: _behind_relays(c, servers) for c in far}
     # A machine that claims another's Node would be taken for that machine, also in etcd.
     others |= {
         c.node: f"another machine has the Node {c.node_name}, too"
         for c in free
         if names[c.node_name] > 1
     }
-    refused = {**ranking.refused, **others}
+    refused = {**others, **ranking.refused}
     return Ranking(
         eligible=tuple(c for c in free if c.node not in others),
         refused={node: why for node, why in refused.items() if plan.seat_of(node) is None},
@@ -318,6 +381,10 @@ it), so the plan sees the better candidates; one that comes later only misses a 
 OPEN_SETTLE_S = 10.0
 """The same where nobody knows how many machines there are: a cut that ends within this time is no
 danger, and this wait has no upper limit (docs/explanation/genesis.md)."""
+
+SITES_SETTLE_S = 3.5
+"""The same unless all are known to share a site: links are published up to 2.2 s after they stand,
+and from them follows where each machine is."""
 
 SETTLE_MAX_S = 5.0
 """A guess: after this long with enough voters a flapping link delays the CLAIM no further."""
@@ -357,6 +424,12 @@ class Nomination:
     def enough(self) -> bool:
         """Whether a quorum of voters is here."""
         return len(self.here) >= self._quorum
+
+    @property
+    def _minds_sites(self) -> bool:
+        """Whether links that are still to be published may change the plan."""
+        several = self._bounds.control_plane > 1
+        return several and any(c.location.site or c.location.is_guess for c in self.here)
 
     def update(
         self,
@@ -416,7 +489,8 @@ class Nomination:
         if self._bounds.is_open:
             return Instant(self._settled_from + OPEN_SETTLE_S + later_s)
         complete = len(self.here) >= self._bounds.nodes_max
-        settled = self._settled_from + (0.0 if complete else SETTLE_S)
+        settle_s = SITES_SETTLE_S if self._minds_sites else 0.0 if complete else SETTLE_S
+        settled = self._settled_from + settle_s
         latest = self._enough_from + SETTLE_MAX_S
         return Instant(min(settled, latest) + later_s)
 

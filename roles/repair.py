@@ -15,6 +15,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -42,10 +43,15 @@ ASKED = "somebody asked for it"
 SILENT = "it gave no sign of life"
 BROKEN = "its machine is on, but k3s there does not work"
 NO_THIRD = "no third machine could take a seat, and two servers cannot lose one"
+TO_SPREAD = "another site had too many servers"
+CROWDED = "its site had too many servers"
 
 DAY_S = 86_400
 FAILURES_MAX = 3
 """For one machine in one day; after that an operator has to look at it."""
+
+EXCHANGES_MAX = 4
+"""For the spread, in one day. A site that comes and goes must not keep etcd busy."""
 
 
 def next_step(view: RepairView, now: Instant) -> RepairStep | Wait | None:
@@ -68,8 +74,13 @@ def _next_change(view: RepairView, now: Instant) -> RepairStep | Wait | None:
         return Wait(view.obstacle)
     if work is None:
         found = next(_begin(view, now))
-        return Write(replace(view.charter, work=found)) if isinstance(found, Work) else found
+        return _open(view, found) if isinstance(found, Work) else found
     return next(_come(view, work, now) if work.comes else _go(view, work, now))
+
+
+def _open(view: RepairView, work: Work) -> Write:
+    counted = (view.wall_ms,) if work.why == TO_SPREAD else ()
+    return Write(replace(view.charter, work=work, exchanges_ms=(*_exchanges(view), *counted)))
 
 
 def _come(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wait]:
@@ -79,7 +90,7 @@ def _come(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | W
         yield Reseat((*view.seats, seat), work)
     if view.has_seat(seat) and member is not None and member.is_voter and seat.node in view.working:
         second = seat.node if len(view.seats) == 2 else ""
-        yield Write(replace(view.charter, work=None, second=second))
+        yield Write(replace(view.charter, work=None, second=second, vacated=None))
     if work.failed:
         yield from _go(view, work, now)
     if view.seated is not None and now - view.seated > JOIN_S:
@@ -104,7 +115,9 @@ def _go(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wai
         yield Reseat(tuple(one for one in view.seats if one.node != seat.node), work)
     has_failed = work.failed or work.why == BROKEN
     new = (Failure(node=seat.node, at_ms=view.wall_ms),) if has_failed else ()
-    yield Write(replace(view.charter, work=None, failures=(*_failures(view), *new)))
+    done = replace(view.charter, work=None, failures=(*_failures(view), *new))
+    is_vacated = view.sites.of and not work.failed and len(view.seats) < view.charter.target
+    yield Write(replace(done, vacated=seat.node) if is_vacated else done)
 
 
 def _is_called_back(view: RepairView, work: Work) -> bool:
@@ -146,6 +159,7 @@ def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait 
         yield view.address
     yield from _unwell(view, now)
     yield from _give_back(view, now)
+    yield from _spread(view, now)
     is_full = len(view.seats) == view.charter.target
     yield None if is_full else Wait("more machines that can be servers")
 
@@ -172,9 +186,11 @@ def _unwell(view: RepairView, now: Instant) -> Iterator[Wait]:
 
 def _return_of(view: RepairView, seat: Seat) -> Wait:
     """Return the wait for a silent server, and which machine takes its place if it stays away."""
-    at = view.dead_at(view.silent[seat.node])
+    at = view.dead_at(seat.node)
     heir = _heir(view, at, beside=len(view.seats) - 1) if at < float("inf") else None
     why = f"{seat.node_name} to come back"
+    if view.sites.is_silent(seat.node):
+        why = f"the site of {why}"
     if heir is None:
         return Wait(why)
     return Wait(why, until=heir[1], then=f"{heir[0]} takes its place")
@@ -227,12 +243,41 @@ def _resize(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
     if barred and len(view.seats) <= target:
         yield Wait(f"a machine that can take the place of {barred[0].node_name}")
     if barred or stay > target:
-        # The one that asks comes last: then another server goes on. Of the others the newest goes.
-        seat = min(barred or view.seats[::-1], key=lambda one: one.node == view.me)
+        seat = min(barred or _surplus(view), key=lambda one: one.node == view.me)
         yield from _missed(view, seat, now)
         wanted = "there is to be one server" if target == 1 else f"there are to be {target} servers"
-        why = ASKED if barred else wanted
+        is_exchange = view.sites.spread and view.sites.of and stay == target + 1 > 2
+        why = ASKED if barred else CROWDED if is_exchange else wanted
         yield Work(seat=seat, comes=False, why=why)
+
+
+def _surplus(view: RepairView) -> list[Seat]:
+    """Return the seats that the sites can best do without, the newest first."""
+    servers, target = [seat.node for seat in view.seats], view.charter.target
+    turns = {node: view.sites.to_go(node, servers=servers, seats=target) for node in servers}
+    return [seat for seat in view.seats[::-1] if turns[seat.node] == min(turns.values())]
+
+
+def _spread(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
+    """Add a seat at a site that has too few; `_resize` then takes one where there are too many."""
+    able = [seat for seat in _candidates(view) if seat.node in view.remedies]
+    if not able or len(view.seats) != view.charter.target:
+        return
+    if len(_exchanges(view)) >= EXCHANGES_MAX:
+        yield Wait(f"a day to pass: seats were moved between sites {EXCHANGES_MAX} times")
+    for_s = view.patience.settled_s
+    chosen = min(able, key=lambda seat: max(now, view.remedies[seat.node] + for_s))
+    name, at = chosen.node_name, Instant(view.remedies[chosen.node] + for_s)
+    if now < at:
+        text = f"{name} to have been here for {for_s:.0f} s"
+        yield Wait(text, until=at, then=f"{name} takes a seat from a site with too many")
+    yield from _unsteady(view, now)
+    yield Work(seat=chosen, comes=True, why=TO_SPREAD)
+
+
+def _exchanges(view: RepairView) -> tuple[int, ...]:
+    """Return when seats were moved for the spread in the last day."""
+    return tuple(at for at in view.charter.exchanges_ms if abs(view.wall_ms - at) < DAY_S * 1000)
 
 
 def _fills(view: RepairView, stay: int, spares: Sequence[Seat]) -> bool:
@@ -323,14 +368,29 @@ def _failures(view: RepairView) -> tuple[Failure, ...]:
 
 
 def _spares(view: RepairView, now: Instant, *, beside: int) -> tuple[Seat, ...]:
-    """Return which machines can become a server beside `beside` others, longest here first."""
+    """Return which machines can become a server beside `beside` others, best first.
+
+    That is by their failures, then by their sites, then by how long they have been here.
+    """
 
     def was_watched(seat: Seat, for_s: float) -> bool:
         return now >= view.fit[seat.node] + for_s
 
     found = [one for one in _candidates(view) if was_watched(one, view.patience.watched_s(beside))]
     failed, settled_s = _failed(view), view.patience.settled_s
-    return tuple(sorted(found, key=lambda s: (failed[s.node], not was_watched(s, settled_s))))
+    found.sort(key=lambda seat: not was_watched(seat, settled_s))
+    return tuple(sorted(_by_site(view, found), key=lambda seat: failed[seat.node]))
+
+
+def _by_site(view: RepairView, spares: Sequence[Seat]) -> list[Seat]:
+    """Return the spares, first those whose sites suit the next seat best."""
+    charter, servers = view.charter, [seat.node for seat in view.seats]
+    going = [node for node in servers if node in view.silent or node in charter.barred]
+    staying = [node for node in servers if node not in going]
+    vacated = charter.vacated if len(servers) < charter.target else None
+    before = vacated or next(iter(going), None)
+    suits = partial(view.sites.to_come, staying=staying, before=before, seats=charter.target)
+    return sorted(spares, key=lambda seat: suits(seat.node))
 
 
 def _candidates(view: RepairView) -> tuple[Seat, ...]:

@@ -17,6 +17,7 @@ import msgspec
 
 from ledger import Instant, NodeId
 from roles.plan import Seat
+from roles.sites import ONE_SITE, Sites
 from roles.state import LONG_AGO
 
 
@@ -60,6 +61,8 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         given_up: those of them that never run again, as somebody said: nobody waits for them.
         second: the machine that became the second of two servers. It becomes a worker again if no
             third one comes.
+        vacated: the machine whose seat is empty, where there are several sites.
+        exchanges_ms: when seats were moved for the spread (wall clock), those of the last day.
     """
 
     target: int
@@ -71,6 +74,8 @@ class Charter(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     barred: tuple[NodeId, ...] = ()
     given_up: tuple[NodeId, ...] = ()
     second: str = ""
+    vacated: NodeId | None = None
+    exchanges_ms: tuple[int, ...] = ()
 
     def follow(self, last: bytes, *, revision: int | None = None) -> Charter:
         """Return this charter with another newest record, by its digest."""
@@ -121,6 +126,11 @@ class RepairPatience:
         return self.repair_after_s * 3
 
     @property
+    def site_s(self) -> float:
+        """How long to wait for a whole site: its line is the likely cause. Usually an hour."""
+        return max(self.blackout_s, self.settled_s * 6)
+
+    @property
     def broken_s(self) -> float:
         """How long a server may live without working: a k3s that fails with new settings gets
         the old ones back before that."""
@@ -161,6 +171,9 @@ class RepairView:
             this controller saw.
         obstacle: why nothing may begin now.
         blackout: many machines vanished at once.
+        sites: where the machines are.
+        cut_off: silent servers whose whole site was silent with them, and when it last was.
+        remedies: spares that should take a seat from a crowded site, and since when.
         wall_ms: the time by this machine's wall clock.
     """
 
@@ -183,6 +196,9 @@ class RepairView:
     seated: Instant | None = None
     obstacle: str | None = None
     blackout: bool = False
+    sites: Sites = ONE_SITE
+    cut_off: Mapping[NodeId, Instant] = field(default_factory=dict)
+    remedies: Mapping[NodeId, Instant] = field(default_factory=dict)
     wall_ms: int = 0
     patience: RepairPatience = RepairPatience()
 
@@ -204,8 +220,8 @@ class RepairView:
         return tuple(
             seat
             for seat in self.seats
-            if (since := self.silent.get(seat.node)) is not None
-            if now >= self.dead_at(since) or seat.node in self.charter.given_up
+            if seat.node in self.silent
+            if now >= self.dead_at(seat.node) or seat.node in self.charter.given_up
         )
 
     def broken(self, now: Instant) -> tuple[Seat, ...]:
@@ -222,14 +238,20 @@ class RepairView:
             >= (soon if seat.node in self.charter.barred else late)
         )
 
-    def dead_at(self, since: Instant) -> Instant:
-        """Return when a server counts as dead that is silent since then.
+    def dead_at(self, node: NodeId) -> Instant:
+        """Return when a silent server counts as dead.
 
         Time counts from the start of this machine: a server that was silent soon after that may
-        have lost its power with it, and may only be late.
+        have lost its power with it, and may only be late. One whose site comes back may be
+        late, too. Nobody waits for a site while there is a seat too many.
         """
+        since = self.silent[node]
         is_late = self.blackout or since < self.patience.settled_s
         waits_s = self.patience.blackout_s if is_late else self.patience.repair_after_s
+        if node in self.cut_off and len(self.seats) <= self.charter.target:
+            back_s = self.cut_off[node] - since + self.patience.repair_after_s
+            site_s = self.patience.site_s
+            waits_s = site_s if self.sites.is_silent(node) else max(waits_s, min(back_s, site_s))
         return Instant(since + waits_s)
 
 
@@ -358,6 +380,8 @@ class _Since:
     fit: dict[NodeId, Instant] = field(default_factory=dict)  # To take a seat.
     seated: dict[tuple[NodeId, str], Instant] = field(default_factory=dict)  # See `_joining`.
     short: dict[str, Instant] = field(default_factory=dict)  # Of servers that work.
+    cut_off: dict[NodeId, Instant] = field(default_factory=dict)  # Not since, but when last.
+    remedies: dict[NodeId, Instant] = field(default_factory=dict)
 
 
 class RepairWatch:
@@ -381,6 +405,7 @@ class RepairWatch:
         spares: Sequence[Seat],
         workers: Sequence[Seat],
         wall_ms: int,
+        sites: Sites = ONE_SITE,
     ) -> RepairView:
         """Take in one look, and return the whole view.
 
@@ -412,6 +437,7 @@ class RepairWatch:
         since.fit = _kept(since.fit, fit, now)
         since.seated = _joining(since.seated, charter.work, names, sight, now)
         since.short = _kept(since.short, ["servers"] * (len(works) < charter.target), now)
+        self._look_at_sites(sites, names, charter.barred, now)
         return RepairView(
             me=self._me,
             charter=charter,
@@ -428,9 +454,21 @@ class RepairWatch:
             short=since.short.get("servers"),
             seated=max(since.seated.values(), default=None),
             blackout=self._is_blackout(len(sight.nodes)),
+            sites=sites,
+            cut_off=since.cut_off,
+            remedies=since.remedies,
             wall_ms=wall_ms,
             patience=self._patience,
         )
+
+    def _look_at_sites(
+        self, sites: Sites, servers: Collection[NodeId], barred: Collection[NodeId], now: Instant
+    ) -> None:
+        since = self._since
+        free = [one for one in since.fit if one not in barred]
+        since.cut_off = {one: at for one, at in since.cut_off.items() if one in since.silent}
+        since.cut_off |= {one: now for one in since.silent if sites.is_silent(one)}
+        since.remedies = _kept(since.remedies, sites.remedies(servers, free), now)
 
     def _unsteady(self, nodes: Collection[NodeId], now: Instant) -> list[NodeId]:
         """Return those whose API and etcd have not answered for long enough."""

@@ -24,6 +24,7 @@ from meshd.node.repair import (
 )
 from meshd.node.resets import propose_reset, reset_text
 from meshd.node.seals import sealed_key
+from meshd.node.sites import at_site, site_name, sites_of
 from meshd.node.waiting import (
     NodePhase,
     Probe,
@@ -57,6 +58,7 @@ __all__ = [
     "RelayWishes",
     "SeatsWanted",
     "VirtualAddress",
+    "at_site",
     "carer_of",
     "check_asked",
     "closed_ports",
@@ -78,6 +80,8 @@ __all__ = [
     "seat_in",
     "see_vip",
     "shares_lan",
+    "site_name",
+    "sites_of",
     "successor_of",
     "was_taken_out",
     "way_taken",

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 from ledger import Moment, NodeId
 from meshd.schema import (
@@ -24,8 +24,10 @@ from meshd.schema import (
     Way,
 )
 from roles import Candidate, ClusterPlan, RoleWish, Seat
+from roles.plan import Location
 
 NO_PORTS = PortsRecord()
+AT_THE_ONE_SITE = Location()
 
 ALL_LINKED_UP_TO = 8
 """In a network of up to this many nodes, each keeps a link to every other one
@@ -71,6 +73,7 @@ class Known:
     lan: bool = False  # It is on a LAN with this node, as this node saw.
     apart: frozenset[NodeId] = frozenset()  # Nodes that it cannot reach directly.
     not_beside: frozenset[NodeId] = frozenset()  # Nodes that it cannot be a server with.
+    location: Location = AT_THE_ONE_SITE
     is_relayed: bool = False  # Likewise: what became of the link is no evidence about the node.
     is_unheard: bool = False  # It was relayed, and now nobody has a link to it.
     ways: tuple[Way, ...] = ()  # That lead there through other members, best first.
@@ -146,6 +149,7 @@ class Known:
             self.clock_is_wrong,
             self.has_namesake,
             self.excludes,
+            self.location,
         )
         if self._candidate is None or self._candidate[0] != key:
             candidate = self.facts.candidate(
@@ -155,6 +159,8 @@ class Known:
                 clock_is_wrong=self.clock_is_wrong,
                 excludes=self.excludes,
             )
+            if self.location != candidate.location:
+                candidate = replace(candidate, location=self.location)
             self._candidate = key, candidate
         return self._candidate[1]
 

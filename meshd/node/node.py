@@ -56,6 +56,7 @@ from meshd.node.publish import OwnRegisters, k3s_record, reading_of
 from meshd.node.repair import Care
 from meshd.node.resets import reset_entry, reset_health, stand
 from meshd.node.seals import Seals, places_of, rest_s
+from meshd.node.sites import SiteFinder, site_health
 from meshd.node.waiting import NodePhase, phase_of, service_health, waiting_for
 from meshd.node.ways import NO_WISHES, RelayWishes, WayFinder
 from meshd.schema import Facts, pack
@@ -108,6 +109,7 @@ class Node:
         self._view = EntriesRead(self.me)
         self.directory = self._view.directory
         self._ways = WayFinder(self.directory, relaying)
+        self._sites = SiteFinder(self.directory)
         self.order: ClusterOrder = NOTHING
         self.observed: K3sObserved | None = None
         self.shell_health: tuple[Finding, ...] = ()
@@ -221,6 +223,7 @@ class Node:
         if standing.formed and plan is not None and state.plan is not None:
             yield from changed_settings(self.me, self.facts, plan, state.plan)
             yield from settings_apart(directory, plan)
+            yield from site_health(directory, plan)
         yield from doubled_addresses(directory, seated)
         yield from reset_health(directory, standing)
         yield from service_health(directory, standing, self.vip, self.observed)
@@ -387,6 +390,7 @@ class Node:
         present = self._view.meet(now)
         self._out += self._view.returned(present)
         self._out += self._ways.follow(present, now.at)
+        self._sites.follow(present)
         if (people := (self.directory.candidates(), present - {self.me})) != self._people:
             self._people = people
             self._from_genesis(self.genesis.update(*people, now.at), now)

@@ -17,6 +17,7 @@ from meshd.node.directory import ALL_LINKED_UP_TO, Directory, Known
 from meshd.node.orders import SeatKind, Standing
 from meshd.schema import K3sRecord, LinkRecord, pack, printable
 from roles import K3sReading, Wait
+from roles.sites import FAR_MS, SLOW_MS
 
 NEVER = Instant(float("inf"))
 
@@ -31,7 +32,7 @@ _NOTHING_YET = K3sRecord(state="absent", seat="none")
 """Others treat this like a register that was never written."""
 
 LINKS_QUIET_S = 300.0
-"""Nothing depends on the round trips that are published, and on a busy machine they change all the
+"""Little depends on the round trips that are published, and on a busy machine they change all the
 time: at 5 s they were a third of what ten idle nodes sent each other. A guess."""
 
 NEIGHBOURS_QUIET_S = 0.2
@@ -114,7 +115,7 @@ class OwnRegisters:
 
     def due_links(self, directory: Directory, now: Instant) -> Iterator[tuple[str, bytes]]:
         """Yield the key and value of the register of links if it is to be written now."""
-        rests_on = directory.links
+        rests_on = *directory.links, directory[directory.me].location.site
         if rests_on == self._linked and now < self._links.deadline:
             return
         self._linked = rests_on
@@ -122,12 +123,24 @@ class OwnRegisters:
         links = link_records(directory, held)
         value = msgspec.msgpack.encode(links)
         if self._links.differs(value):
-            same = {(one.peer, one.path) for one in links} == {(one.peer, one.path) for one in held}
+            same = _gist(directory, links) == _gist(directory, held)
             quiet_s = LINKS_QUIET_S if same else NEIGHBOURS_QUIET_S
             is_news = _says_who_is_here(directory, links)
             spacing_s = SPACING_S if is_news else _calm_s(directory)
             if self._links.due(value, now, quiet_s=quiet_s, spacing_s=spacing_s):
                 yield self._links.key, value
+
+
+def _gist(directory: Directory, links: Sequence[LinkRecord]) -> set[tuple[object, ...]]:
+    """Return what others act on: of round trips, only whether one to another site is long."""
+    home = directory[directory.me].location.site
+
+    def length(link: LinkRecord) -> int:
+        known = directory.find(link.peer)
+        is_elsewhere = known is not None and known.location.site != home
+        return bisect_left((SLOW_MS, FAR_MS), link.rtt_class_ms) if is_elsewhere else 0
+
+    return {(link.peer, link.path, link.lan, length(link)) for link in links}
 
 
 def _calm_s(directory: Directory) -> float:

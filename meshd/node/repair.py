@@ -21,6 +21,7 @@ from meshd.k3s_versions import minor_of
 from meshd.node.directory import Directory, Known
 from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing, is_refused, is_resetting
+from meshd.node.sites import sites_of
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
 from roles import LONG_AGO, ClusterPlan, Finding, Ranking, Seat, Wait
 from roles.ranking import failures_tolerated, rank_spares
@@ -227,6 +228,7 @@ class Care:
             spares=[] if is_refused(directory, plan) else ready_spares(directory, plan),
             workers=_workers(directory, plan),
             wall_ms=now.wall_ms,
+            sites=sites_of(directory, plan),
         )
         due = _restarts(directory, plan)
         view = replace(

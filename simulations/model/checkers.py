@@ -37,6 +37,7 @@ CHECKS = {
     "whole after a disaster": "after a disaster: no sign of",
     "whole after repairs": "after repairs: no sign of",
     "whole after rotations": "after rotations: no sign of",
+    "whole and spread after a lost site": "after a lost site: no sign of",
     "members stay members": "is a member, and is missing from roll",
     "who is out stays out": "does not belong, and is on roll",
     "nobody follows a thief's roll": "follows a roll that no operator asked for",
@@ -73,6 +74,13 @@ CHECKS = {
     "nobody honest is rejected": " rejects ",
     "who can be reached is not taken for dead": " for dead, and a way leads there",
     "servers reach each other without a relay": " has a seat beside ",
+    "no seat far away": "is too far away for etcd",
+    "a plan that is spread": "gives one site a majority",
+    "a plan that is together": "parts servers that one site could have",
+    "servers stay with the virtual address": "not on the LAN of the virtual address",
+    "a seat goes to the site that suits it": "suits another site better",
+    "a silent site is waited for": "that was away for a while only",
+    "exchanges end": "seats are exchanged though",
 }
 """Its name, and the words that nothing but its message has."""
 

@@ -18,6 +18,7 @@ from meshd.schema import Facts
 from roles import Bounds
 from roles.limits import Given
 from roles.roll import Roll, to_sign
+from roles.sites import SPREAD
 from simulations.model.holder import Host, Site
 from simulations.model.k3s import K3s
 from simulations.model.scenario import MachineSpec, Scenario
@@ -244,11 +245,12 @@ def facts_of(
     """Return what a machine says about itself; each edition has a disk, and keys, of its own."""
     numbers = (f"hardware {spec.index}",) if spec.hardware is None else spec.hardware
     mark = hashlib.sha256(f"secret {spec.index} {edition}".encode()).hexdigest()
+    subnet = "10.0.0" if spec.subnet is None else f"192.168.{spec.subnet}"
     return Facts(
         name=f"n{spec.index + 1}",
         node_name=f"n{spec.index + 1}-{mark[:8]}",
         node_ip=f"10.0.0.{spec.index + 1}",
-        addresses=(f"/ip4/10.0.0.{spec.index + 1}/tcp/7946",),
+        addresses=(f"/ip4/{subnet}.{spec.index + 1}/tcp/7946",),
         sealing_key=hashlib.sha256(f"sealing {spec.index}".encode()).digest(),
         memory_mib=memory_mib,
         cpus=2,
@@ -266,6 +268,8 @@ def facts_of(
         vip_interface="eth0",
         fuse=spec.fuse,
         relays=spec.relays,
+        overlay=None if spec.subnet is None else f"10.0.0.{spec.index + 1}",
+        settings=(SPREAD,) if spec.spread else (),
         protocol_max=CHANGES_PROTOCOL,  # Nobody changes the virtual address here.
     )
 
@@ -276,7 +280,7 @@ def unpack(spec: MachineSpec, scenario: Scenario, strategy: Strategy, site: Site
     facts = facts_of(
         spec,
         scenario.bounds,
-        memory_mib=site.rng.choice((2048, 4096, 8192)),
+        memory_mib=spec.memory_mib or site.rng.choice((2048, 4096, 8192)),
         vip=VIP if scenario.vip else None,
     )
     assert facts.node_ip is not None

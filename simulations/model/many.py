@@ -101,6 +101,11 @@ LEAST = {
     # Sites that let nobody in.
     "linked over relays": 60,
     "relay dead": 25,
+    # Sites that are lost.
+    "sites: a server dies beside a worker": 2,
+    "sites: a site is away for a while": 2,
+    "sites: a site is away for long": 4,
+    "sites: the spread is restored": 2,
     # Clocks, processes, k3s, network.
     "k3s waits for the clock": 50,
     "wall clocks off by years": 25,

@@ -93,7 +93,9 @@ class Relaying:
     def connected(self, machine: Machine, other: Machine, hops: Hops) -> Connected:
         """Return what a node is told of a new link."""
         if len(hops) == 2:
-            return Connected(other.node, "direct", lan=self._network.share_site(*hops))
+            # Only the end that opens a link knows whether it stays on a LAN; they take turns.
+            opens = self.is_needed or (hops[0] < hops[1]) == (machine.life + other.life) % 2
+            return Connected(other.node, "direct", lan=opens and self._network.share_site(*hops))
         machine.routes[other.spec.index] = hops
         self._checkers.reached["linked over relays"] = 1
         return Connected(other.node, "relay", tuple(self._machines[one].node for one in hops[1:-1]))

@@ -18,6 +18,7 @@ from roles import Bounds
 from simulations.model.checkers import Violation
 from simulations.model.disaster import Disaster, Repairs, missing
 from simulations.model.faults import Faults
+from simulations.model.homes import SiteLoss
 from simulations.model.hostile import Hostile
 from simulations.model.machine import NETWORK_ID, Peer, PeerStart, Strategy
 from simulations.model.rotation import Rotations
@@ -218,6 +219,8 @@ def _live_on(world: World) -> None:
         Disaster(world).strike()
     if world.scenario.repairs:
         Repairs(world).run()
+    if world.scenario.homes:
+        SiteLoss(world).run()
     Rotations(world).run()
 
 

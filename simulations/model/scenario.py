@@ -36,6 +36,10 @@ class MachineSpec:
     fuse: bool = True
     site: int = 0
     closed: bool = False  # Its site lets in only what was asked for from inside.
+    subnet: int | None = None  # Of its site, if it is on the overlay: two may have the same.
+    spread: bool = False  # Its file says so.
+    distance_ms: float = 0.0  # A round trip to other sites takes at least this long.
+    memory_mib: int | None = None  # None: any.
     relays: bool = False
     hostile: bool = False  # It runs no meshd, and follows no rule.
     repair_after_s: float = 600.0  # So long it waits for a dead server.
@@ -70,6 +74,7 @@ class Scenario:
     wipes_max: int = 0  # Disks that may be wiped, or put back to an older copy, before DONE.
     relapses: bool = False  # The latter is what happens most.
     sites: bool = False  # Several, joined by relays, which die.
+    homes: bool = False  # Several sites with direct links; once it has formed, one is lost.
     disaster: bool = False  # Once it has formed, it loses its majority, and is reset.
     repairs: bool = False  # Once it has formed, servers die, and workers take their places.
     clones: bool = False  # Machines have hardware numbers in common.
@@ -359,6 +364,52 @@ def sites_of(seed: int, rng: Random) -> Scenario:
     )
 
 
+HOMES = (
+    *((True, 3, sizes) for sizes in ((2, 1, 1), (2, 1, 1), (2, 2, 1), (3, 1, 1), (2, 1, 1, 1))),
+    (True, 5, (3, 2, 1)),
+    *((False, 3, sizes) for sizes in ((3, 1), (4, 1))),
+)
+"""Whether the file says `spread`, how many servers there are, and the machines of each site."""
+
+
+def homes_of(seed: int, rng: Random) -> Scenario:
+    """Draw sites that all reach each other directly; one more machine may be far away.
+
+    A third of the clusters that are to be spread form in a storm, with the machines that are there.
+    """
+    spread, control_plane, sizes = rng.choice(HOMES)
+    sites = [site for site, size in enumerate(sizes) for _ in range(size)]
+    is_stormy, same_numbers = spread and rng.random() < 0.33, rng.random() < 0.5
+    if not is_stormy and len(sites) < 5 and rng.random() < 0.5:
+        sites.append(len(sizes))
+    rng.shuffle(sites)
+    tempting = (0, len(sizes)) if spread else (1, len(sizes))  # By memory alone they would win.
+    machines = tuple(
+        MachineSpec(
+            index=index,
+            boots_at_s=rng.uniform(0.0, 20.0 if is_stormy else 0.5),
+            site=site,
+            subnet=1 if same_numbers else site,
+            spread=spread,
+            distance_ms=700.0 if site == len(sizes) else 50.0,
+            memory_mib=16384 if site in tempting else None,
+            repair_after_s=40.0,
+        )
+        for index, site in enumerate(sites)
+    )
+    return Scenario(
+        seed=seed,
+        bounds=Bounds.bounded(control_plane=control_plane, nodes_max=len(machines)),
+        machines=machines,
+        vip=not spread and rng.random() < 0.6,
+        weather=Weather(latency_s=(0.01, 0.05)),
+        faults_until_s=rng.uniform(15, 40) if is_stormy else 0.0,
+        fault_gap_s=4.0,
+        k3s_slowness=0.5,
+        homes=True,
+    )
+
+
 def slow_of(seed: int, rng: Random) -> Scenario:
     """Draw machines that are slow, as old boards with a memory card are, and have no other fault.
 
@@ -397,5 +448,6 @@ KINDS: tuple[tuple[int, int, Callable[[int, Random], Scenario]], ...] = (
     (32, 2, repairs_of),
     (32, 18, clones_of),
     (32, 8, slow_of),
+    (64, 56, homes_of),
 )
 """Of so many seeds one, and which: how its scenario is drawn."""

@@ -110,7 +110,7 @@ class World:
             rng=self.rng,
             weather=scenario.weather,
             sites=[(spec.site, spec.closed) for spec in scenario.machines]
-            if any(spec.closed for spec in scenario.machines)
+            if scenario.homes or any(spec.closed for spec in scenario.machines)
             else (),
         )
         site = _site_of(self)
@@ -250,7 +250,10 @@ class World:
             spare = partial(self._spare_link, machine, other)
             self.timeline.after(self.rng.uniform(*NEEDED_FOR_S), spare)
         self.handle(machine, event)
-        self.handle(machine, LinkObserved(other.node, "alive", self.rng.uniform(0.2, 3.0)))
+        rtt_ms = self.rng.uniform(0.2, 3.0)
+        if machine.spec.site != other.spec.site:
+            rtt_ms += max(machine.spec.distance_ms, other.spec.distance_ms)
+        self.handle(machine, LinkObserved(other.node, "alive", rtt_ms))
         self._tell_clock(machine, other)
 
     def _spare_link(self, machine: Machine, other: Machine) -> None:

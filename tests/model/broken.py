@@ -14,13 +14,17 @@ from meshd.k3s.records import Held
 from meshd.node import enrolment as _enrolment
 from meshd.node import ingest as _ingest
 from meshd.node import node as _node
+from meshd.node import repair as _care
 from meshd.node import seals as _seals
+from meshd.node import sites as _finder
 from meshd.node import ways as _ways
 from meshd.node.directory import Known
 from meshd.node.orders import SERVER_SECRETS
 from meshd.node.ways import disconnected as _honest_disconnected
 from roles import ClusterPlan, K3sReading, repair
+from roles import ranking as _ranking
 from roles import readiness as _evidence
+from roles import sites as _sites
 from roles import voters as _voters
 from roles.genesis import Generation
 from roles.lease import FormingLease
@@ -272,6 +276,14 @@ def _all_held_seats(**rules: Any) -> Any:
     return _honest_policy(**{**rules, "held_seat": lambda _node: True})
 
 
+def _always_spread(ranked: Any, seats: int, tiers: Any, first: Any = None) -> Any:
+    return _sites._spread(ranked, seats, tiers, [first] if first else [])
+
+
+def _spares_of_any_lan(plan: ClusterPlan, here: Any) -> Any:
+    return _ranking.rank_spares(replace(plan, vip=None), here)
+
+
 def _without(name: str, *broken: tuple[object, str, object]) -> Strategy:
     return Strategy(name=name, start=start_node, broken=broken)
 
@@ -387,6 +399,16 @@ BROKEN = {
             _without("no-ways", (_ways, "ways", lambda *_args, **_kwargs: ())),
             _without("seats-anywhere", (_ways, "apart", lambda *_: {})),
             _without("dead-with-its-relay", (_ingest, "disconnected", _dead_with_its_relay)),
+            # Seats by site.
+            _without("never-spread", (_ranking, "by_site", lambda ranked, *_, **__: [*ranked])),
+            _without("never-together", (_ranking, "by_site", _always_spread)),
+            _without("any-distance", (_finder, "_far_from", lambda *_: ())),
+            _without("address-on-any-lan", (_care, "rank_spares", _spares_of_any_lan)),
+            _without("heirs-from-anywhere", (repair, "_by_site", lambda _view, spares: spares)),
+            _without("no-site-is-silent", (_sites.Sites, "is_silent", lambda *_: False)),
+            _without("spread-stays-lost", (repair, "_spread", lambda *_: iter(()))),
+            _without("the-newest-goes", (repair, "_surplus", lambda view: view.seats[::-1])),
+            _without("never-spread-enough", (_sites.Sites, "remedies", lambda *asked: asked[2])),
         )
     },
 }

@@ -42,10 +42,12 @@ REPAIRS = range(2, 32 * 100, 32)  # And one in 32 has servers that die once it h
 CLONES = range(18, 32 * 100, 32)  # And one in 32 has machines with one hardware number.
 
 SLOW = range(8, 32 * 100, 32)  # And one in 32 has machines that need minutes for each step.
+HOMES = range(56, 64 * 100, 64)  # And one in 64 has sites, of which one is lost.
 ROTATIONS = range(60)  # Of a calm cluster, to which what a catch names happens for certain.
 
 _SEQUENCES = {
     ROTATIONS: "the rotations",
+    HOMES: "the homes",
     SLOW: "the slow ones",
     REPAIRS: "the repairs",
     CLONES: "the clones",
@@ -61,6 +63,13 @@ KNOWN = {
     "no-journal": 543,
     "no-adoption": 7,
     "any-clock": 20,
+    "never-together": 504,
+    "any-distance": 1528,
+    "address-on-any-lan": 312,
+    "heirs-from-anywhere": 696,
+    "spread-stays-lost": 440,
+    "the-newest-goes": 440,
+    "never-spread-enough": 1720,
 }
 """Rare mutants are looked for from the first seed on that caught them."""
 
@@ -145,6 +154,15 @@ BY_SEED = {
     "meets-nobody": ("formed after healing", CLONES),
     "dead-with-its-relay": ("who can be reached is not taken for dead", SITES),
     "no-node-needed": ("who is out stays out", SIEGES),
+    "never-spread": ("a plan that is spread", HOMES),
+    "never-together": ("a plan that is together", HOMES),
+    "any-distance": ("no seat far away", HOMES),
+    "address-on-any-lan": ("servers stay with the virtual address", HOMES),
+    "heirs-from-anywhere": ("a seat goes to the site that suits it", HOMES),
+    "no-site-is-silent": ("a silent site is waited for", HOMES),
+    "spread-stays-lost": ("whole and spread after a lost site", HOMES),
+    "the-newest-goes": ("whole and spread after a lost site", HOMES),
+    "never-spread-enough": ("exchanges end", HOMES),
 }
 
 WHOLE, SEALED = "whole after rotations", "no secret for who is outside"

@@ -10,13 +10,14 @@ import pytest
 
 from simulations.model.checkers import CHECKS, check_of
 from simulations.model.disaster import Disaster, Repairs
+from simulations.model.homes import SiteLoss
 from simulations.model.rotation import Rotations
 from tests.model.broken import BROKEN
 from tests.model.catches import CATCHES, Catch, find
 
 MODEL = Path(__file__).parents[2] / "simulations" / "model"
 SEARCHED = [catch for catch in CATCHES if not catch.schedule]
-TRIALS = (Disaster, Repairs, Rotations)
+TRIALS = (Disaster, Repairs, Rotations, SiteLoss)
 
 OTHER_NAMES = {"no-fuse": "r4-no-fuse"}
 

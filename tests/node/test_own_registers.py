@@ -9,6 +9,7 @@ from ledger import Instant, NodeId
 from meshd.node.directory import Directory
 from meshd.node.publish import LINKS_QUIET_S, NEIGHBOURS_QUIET_S, VOTE_QUIET_S, OwnRegisters
 from meshd.schema import K3sRecord, LinkRecord, pack
+from roles.plan import Location
 from tests.node.people import facts
 
 ME, OTHER = NodeId("12D3KooWme"), NodeId("12D3KooWother")
@@ -122,3 +123,16 @@ def test_a_record_leaves_out_what_has_its_default_and_is_read_as_it_was() -> Non
         assert msgspec.msgpack.decode(packed, type=type(record)) == record
         assert len(packed) < len(msgspec.msgpack.encode(record))
     assert msgspec.msgpack.decode(pack(RECORD)) == {"state": "absent", "seat": "none"}
+
+
+@pytest.mark.parametrize(("site", "rtt_ms", "lan"), [("far", 800.0, False), ("", 1.0, True)])
+def test_what_says_where_a_machine_is_does_not_wait(site: str, rtt_ms: float, *, lan: bool) -> None:
+    table = Table()
+    other = table.directory[OTHER]
+    other.connected, other.location = True, Location(site=site)
+    table.look(0.0)
+    table.run_until(100.0)
+    other.rtt_ms, other.lan = rtt_ms, lan
+    table.look(100.0)
+    table.run_until(200.0)
+    assert table.written[-1][0] == 100.0 + NEIGHBOURS_QUIET_S

@@ -28,6 +28,7 @@ from roles.repair_view import (
     Sight,
     Write,
 )
+from roles.sites import Sites
 from roles.state import Wait
 
 TICK_S = 5.0
@@ -83,6 +84,8 @@ class World:
     done: list[str] = field(default_factory=list)
     told: Wait | None = None
     address: Readdress | None = None  # The virtual one that all servers want.
+    sites: str = ""  # A letter for each machine; empty if there is one site.
+    spread: bool = False
 
     def __post_init__(self) -> None:
         self.machines = [
@@ -195,6 +198,7 @@ class World:
             spares=[one.seat for one in self.machines if one.on and one.seat not in self.seats],
             workers=[one.seat for one in self.machines if one.seat not in self.seats],
             wall_ms=round(self.now * 1000),
+            sites=self._sites(),
         )
         restarts = {one.seat.node: one.restart for one in self.machines if one.restart}
         urgent = [one.seat.node for one in self.machines if one.urgent]
@@ -207,6 +211,14 @@ class World:
         machine.planned = step, self.version, self.now
         if self.faults and self.rng.random() < 0.05:  # It looked, and acts much later.
             machine.frozen_until = self.now + self.rng.uniform(5, 600)
+
+    def _sites(self) -> Sites:
+        placed = list(zip(self.machines, self.sites, strict=False))
+        return Sites(
+            of={one.seat.node: site for one, site in placed},
+            heard=frozenset(site for one, site in placed if one.on),
+            spread=self.spread,
+        )
 
     def _judge_choice(self, step: RepairStep | Wait | None) -> None:
         """Check who is chosen for a seat: a machine that has been there long enough."""

@@ -1,0 +1,234 @@
+"""Seats by site: the plan, and what repair makes of it when machines and whole sites go away."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from roles import Bounds, Candidate, ClusterPlan, Wait, rank
+from roles.plan import Location
+from roles.ranking import elect, rank_spares
+from roles.repair import EXCHANGES_MAX
+from roles.repair_view import Charter
+from roles.sites import SPREAD
+from tests.roles.seats_world import PATIENCE, REPLACED, World, calm
+from tests.roles.world import candidate_of
+
+VIP = "10.0.0.50"
+EXCHANGED = ["began", "came", "ended", "began", "removed", "went", "ended"]
+
+
+def at(sites: str, *, spread: bool = False, seats: int = 3) -> list[Candidate]:
+    """Return a machine for each letter, at that site; each has less memory than the one before."""
+    bounds = Bounds.bounded(control_plane=seats, nodes_max=9)
+    return [
+        replace(
+            candidate_of(number, bounds, memory_mib=20_000 - number),
+            name=f"n{number}",
+            location=Location(site=site),
+            settings=(SPREAD,) if spread else (),
+        )
+        for number, site in enumerate(sites, start=1)
+    ]
+
+
+def planned(machines: list[Candidate], vip: str | None = None, **more: Any) -> ClusterPlan | Wait:
+    seats = machines[0].bounds.control_plane
+    return elect(machines, control_plane=seats, generation=1, cluster_id="c" * 32, vip=vip, **more)
+
+
+def seated(machines: list[Candidate], **more: Any) -> list[int]:
+    plan, nodes = planned(machines, **more), [one.node for one in machines]
+    assert isinstance(plan, ClusterPlan), plan
+    return [nodes.index(seat.node) + 1 for seat in plan.seats]
+
+
+@pytest.mark.parametrize(
+    ("sites", "spread", "expected"),
+    [
+        ("abbb", False, [2, 3, 4]),
+        ("ababab", False, [1, 3, 5]),
+        ("aabc", False, [1, 3, 4]),
+        ("aabb", False, [1, 3, 2]),
+        ("aaabc", True, [1, 4, 5]),
+        ("aaab", True, [1, 4, 2]),
+        ("aaaa", True, [1, 2, 3]),
+    ],
+)
+def test_who_gets_the_seats(sites: str, *, spread: bool, expected: list[int]) -> None:
+    assert seated(at(sites, spread=spread)) == expected
+
+
+@given(st.text("abcd", min_size=5, max_size=9), st.sampled_from([3, 5]), st.integers(0, 4))
+def test_whoever_proposes_no_site_has_a_majority_if_that_can_be(
+    sites: str, seats: int, turn: int
+) -> None:
+    machines = at(sites, spread=True, seats=seats)
+    order = [one.node for one in rank(machines, control_plane=seats).eligible]
+    assert order == [one.node for one in rank(machines[::-1], control_plane=seats).eligible]
+    chosen = seated(machines, had_turn=order[:turn])
+    assert machines[chosen[0] - 1].node == order[turn]
+    can_be = sum(min(size, seats // 2) for size in Counter(sites).values()) >= seats
+    assert can_be == (max(Counter(sites[one - 1] for one in chosen).values()) <= seats // 2)
+
+
+def test_a_role_and_an_earlier_failure_count_for_more_than_the_site() -> None:
+    machines = at("aaab")
+    assert 3 not in seated(machines, failed_before={machines[2].node: 1})
+    machines[3] = replace(machines[3], wish="control-plane")
+    assert seated(machines)[0] == 4
+
+
+def test_a_machine_is_told_that_its_site_decided() -> None:
+    machines = at("abbb")
+    said = [rank(machines, control_plane=3).explain(one.node, control_plane=3) for one in machines]
+    assert said[0].endswith("; the servers stay together at another site")
+    assert said[3].endswith("; its site can fill all seats")
+    assert said[1].endswith("cores)")
+
+
+def test_with_a_virtual_address_no_seat_leaves_its_lan() -> None:
+    why = f"it is not on the LAN of n2, n3, where the virtual address {VIP} is"
+    assert planned(at("abb"), VIP) == Wait(f"2 of 3 servers found (n2, n3); n1: {why}")
+    machines = at("abbbb", spread=True)
+    plan = planned(machines, VIP)
+    assert isinstance(plan, ClusterPlan)
+    spares = rank_spares(plan, machines[:3] + machines[4:])  # One server is dead.
+    assert (spares.eligible, spares.refused) == ((machines[4],), {machines[0].node: why})
+
+
+def test_a_machine_that_is_far_away_gets_no_seat_now_or_later() -> None:
+    far, *near = at("abcd", spread=True)
+    far = replace(far, location=Location(site="a", far=frozenset(one.node for one in near[:2])))
+    plan = planned([far, *near])
+    assert isinstance(plan, ClusterPlan)
+    assert rank_spares(plan, [far, *near]).refused == {
+        far.node: "a round trip to n2, n3 takes more than 500 ms"
+    }
+
+
+# Repair. The first machines are the servers.
+
+
+def homes(sites: str, *, spread: bool = True, servers: int = 3) -> World:
+    world = calm(size=len(sites), servers=servers, target=servers)
+    world.sites, world.spread = sites, spread
+    return world
+
+
+def switch(world: World, *numbers: int, on: bool) -> None:
+    for number in numbers:
+        world.switch(world.machines[number], on=on)
+
+
+def where(world: World) -> str:
+    return "".join(sorted(world.sites[int(seat.node_name[1:])] for seat in world.seats))
+
+
+@pytest.mark.parametrize(
+    ("sites", "spread", "expected"),
+    [
+        ("abcbda", True, "abc"),
+        ("abcbd", True, "bcd"),
+        ("abcb", True, "bbc"),
+        ("abcbda", False, "abc"),
+        ("aaaba", False, "aaa"),
+        ("aaab", False, "aab"),
+    ],
+)
+def test_a_seat_stays_at_its_site_or_goes_to_one_without_or_anywhere(
+    sites: str, *, spread: bool, expected: str
+) -> None:
+    world = homes(sites, spread=spread)
+    switch(world, 0, on=False)
+    world.run(2000.0)
+    assert (where(world), world.done) == (expected, REPLACED)
+
+
+def test_a_silent_site_is_waited_for_six_times_as_long_and_that_is_what_is_said() -> None:
+    world = homes("abcba")
+    switch(world, 2, on=False)
+    world.run(100.0)
+    told = world.told
+    assert told is not None
+    assert (told.text, told.then) == ("the site of n2 to come back", "n3 takes its place")
+    assert told.until == pytest.approx(200.0 + 40.0 + 6 * PATIENCE.repair_after_s, abs=10.0)
+    world.run(told.until - world.now - 10.0)
+    assert world.done == []
+    world.run(20.0)
+    assert world.done[0] == "began"
+
+
+def test_the_server_of_a_site_that_is_back_may_be_the_last_to_start() -> None:
+    world = homes("abcbbba")
+    switch(world, 0, 6, on=False)
+    world.run(4 * PATIENCE.repair_after_s)
+    switch(world, 6, on=True)
+    world.run(PATIENCE.repair_after_s - 10.0)
+    assert world.done == []
+    world.run(200.0)
+    assert (where(world), world.done) == ("abc", REPLACED)
+
+
+@pytest.mark.parametrize("lost", range(3))
+def test_one_exchange_restores_the_spread_when_the_site_is_back(lost: int) -> None:
+    world = homes("abc" + "bca"[lost])
+    switch(world, lost, on=False)
+    world.run(2000.0)
+    switch(world, lost, on=True)
+    world.run(PATIENCE.settled_s - 10.0)
+    assert world.done == REPLACED, "it may go again"
+    world.run(5000.0)
+    assert (where(world), world.done) == ("abc", REPLACED + EXCHANGED)
+
+
+@pytest.mark.parametrize(("sites", "spread"), [("aaabb", True), ("aabc", False)])
+def test_nothing_is_exchanged_in_vain_or_unasked(sites: str, *, spread: bool) -> None:
+    world = homes(sites, spread=spread)
+    world.run(2000.0)
+    assert (world.done, world.waits) == ([], None)
+
+
+def test_five_servers_are_spread_one_after_the_other() -> None:
+    world = homes("aaaaabbc", servers=5)
+    world.run(3000.0)
+    assert (where(world), world.done) == ("aabbc", EXCHANGED * 3)
+
+
+def test_sites_that_seem_to_change_all_day_move_few_seats() -> None:
+    world = homes("aaaa")
+    for _ in range(EXCHANGES_MAX + 3):
+        others = iter("aab")
+        world.sites = "".join(
+            next(others) if m.seat in world.seats else "c" for m in world.machines
+        )
+        world.run(600.0)
+    assert world.done == EXCHANGED * EXCHANGES_MAX
+    assert world.waits == "a day to pass: seats were moved between sites 4 times"
+
+
+@pytest.mark.parametrize(
+    ("sites", "spread", "expected"), [("abaaa", False, "aaa"), ("aabbc", True, "abc")]
+)
+def test_fewer_servers_stay_together_or_spread(sites: str, *, spread: bool, expected: str) -> None:
+    world = homes(sites, spread=spread, servers=5)
+    world.charter = Charter(target=3)
+    world.run(1000.0)
+    assert where(world) == expected
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_whatever_happens_no_step_harms_and_the_seats_are_spread_in_the_end(seed: int) -> None:
+    world = homes("aabcc")
+    world.rng.seed(seed)
+    world.faults = True
+    world.run(5000.0)
+    world.faults = False
+    switch(world, *range(5), on=True)
+    world.run(3000.0)
+    assert where(world) == "abc"
