@@ -134,6 +134,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     k3s_since_ms: int | None = None  # Since when its k3s is as it is, as that node says.
     waiting_on: tuple[NodeId, ...] = ()
     removed: bool = False  # It was taken out of the cluster on purpose, and is not heard.
+    site: str | msgspec.UnsetType = msgspec.UNSET  # Equal on one LAN; left out if all are on one.
 
 
 class RepairStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -309,6 +310,7 @@ def _peer(
         waiting_on=on,
         removed=known.node not in present
         and was_taken_out(node.directory, servers_of(node), known),
+        site=known.location.site or msgspec.UNSET,
     )
 
 
