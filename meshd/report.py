@@ -214,7 +214,7 @@ def _within_limits(value: object) -> object:
     if isinstance(value, dict):
         return {key[:TEXT_MAX]: _within_limits(one) for key, one in value.items()}
     if isinstance(value, str):
-        return value[:TEXT_MAX]
+        return value[:TEXT_MAX].encode(errors="replace").decode()  # A file's name may be no text.
     if isinstance(value, int) and not isinstance(value, bool):
         return min(max(value, 0), NUMBER_MAX)
     return value

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import partial
 
@@ -89,10 +90,11 @@ async def _body(request: Request) -> bytes:
     body = bytearray()
     try:
         with trio.fail_after(BODY_WITHIN_S):
-            async for part in request.stream():
-                body += part
-                if len(body) > PACKED_MAX_BYTES:
-                    raise too_long
+            async with aclosing(request.stream()) as parts:
+                async for part in parts:
+                    body += part
+                    if len(body) > PACKED_MAX_BYTES:
+                        raise too_long
     except (ClientDisconnect, trio.TooSlowError):
         raise Refused(400, "the report was cut short") from None
     return bytes(body)

@@ -1,0 +1,92 @@
+"""A real server of all shops on loopback, for tests."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import httpx
+import structlog
+import trio
+
+from meshd.fleet.access import Access, read_access
+from meshd.fleet.serve import Options, Server, opened
+from meshd.fleet.store import Store
+from meshd.host.clock import read_moment
+from meshd.report import pack
+from simulations.shops import Invented
+from tests.patience import PATIENCE_S
+
+
+@dataclass
+class Running:
+    """A server, and a client of it."""
+
+    server: Server
+    web: httpx.AsyncClient
+
+    async def post(self, shop: Invented, body: bytes, **signing: Any) -> httpx.Response:
+        access = self.server.served.access
+        signer = shop.signer(**{"host": access.host, "join": access.join, **signing})
+        return await self.web.post("v1/report", content=body, headers=signer.headers(body))
+
+    async def hears(self, shop: Invented, *scene: Any, **more: Any) -> httpx.Response:
+        return await self.post(shop, pack(shop.report(read_moment().wall_ms, *scene, **more)))
+
+    async def read(self, path: str) -> Any:
+        bearer = {"Authorization": f"Bearer {self.server.served.access.secret}"}
+        return (await self.web.get(path, headers=bearer)).raise_for_status().json()
+
+
+@asynccontextmanager
+async def running(folder: Path, **options: Any) -> AsyncIterator[Running]:
+    """Give a server on a free port."""
+    log = structlog.wrap_logger(structlog.ReturnLogger())
+    with opened(Options(folder=folder, host="127.0.0.1", port=0, **options)) as server:
+        web = httpx.AsyncClient(
+            base_url=server.listens_at,
+            trust_env=False,
+            timeout=PATIENCE_S,
+            verify=False,  # noqa: S501
+        )
+        async with trio.open_nursery() as nursery, web:
+            nursery.start_soon(server.run, log)
+            yield Running(server, web)
+            await web.aclose()
+            nursery.cancel_scope.cancel()
+
+
+async def until(holds: Callable[[], object]) -> None:
+    """Wait until something holds."""
+    with trio.fail_after(PATIENCE_S):
+        while not holds():  # noqa: ASYNC110
+            await trio.sleep(0.01)
+
+
+def certificate(file: Path, names: str = "IP:127.0.0.1") -> Path:
+    """Write a key and its certificate, which is its own authority, into one file."""
+    command = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -days 2"
+    more = ["-subj", f"/CN={file.stem}", "-addext", f"subjectAltName={names}", "-keyout", "-"]
+    made = subprocess.run([*command.split(), *more], check=True, capture_output=True)
+    file.write_bytes(made.stdout)
+    return file
+
+
+@contextmanager
+def program(folder: Path, *more: str) -> Iterator[tuple[subprocess.Popen[bytes], Access]]:
+    """Give `meshd fleet serve` as a process of its own, once it listens."""
+    words = ["fleet", "serve", "--dir", str(folder), "--listen", "127.0.0.1:0", *more]
+    command = [sys.executable, "-m", "meshd.cli", *words]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as server:
+        try:
+            assert server.stdout.readline()
+            with closing(Store(folder)) as store:
+                access = read_access(store)
+            yield server, access
+        finally:
+            server.terminate()

@@ -1,0 +1,279 @@
+"""The daemon's reports: when they are sent, what leaves the shop, and why none gets through."""
+
+from __future__ import annotations
+
+import json
+import os
+import subprocess
+import sys
+import zlib
+from collections.abc import Callable
+from dataclasses import replace
+from itertools import pairwise
+from pathlib import Path
+from socket import gaierror
+from typing import Any
+
+import httpx
+import msgspec
+import pytest
+import trio
+
+from meshd.daemon import reporting
+from meshd.daemon.reporting import Cluster, Reporter, proxy_for
+from meshd.fleet import serve
+from meshd.host.clock import read_moment
+from meshd.k3s.paths import K3sPaths
+from meshd.report import PACKED_MAX_BYTES, Json, Report, pack, report_of, unpack
+from simulations.shops import Invented
+from tests.fleet.served import certificate, running, until
+from tests.k3s.bench import SETTINGS
+from tests.node.test_picture import moments
+
+JOIN = "the-part-after-the-sign"
+TAKEN = (200, b'{"again_s": 60, "after": 0}')
+
+
+def picture_of(*scene: Any, **more: Any) -> Json:
+    picture = msgspec.to_builtins(Invented("Leeds").report(0, *scene, **more).picture)
+    return {"links": {}, "health": {}, "network": {"id": "oak", "name": "Leeds"}, **picture}
+
+
+@pytest.fixture(autouse=True)
+def _no_proxy_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reporting, "read_surrounding", lambda _: {})
+
+
+class Machine:
+    """A machine that reports."""
+
+    def __init__(self, folder: Path, url: str = "https://fleet.example.com/", **env: str) -> None:
+        self.picture, self.secrets = picture_of(), [b"s" * 32]
+        self.changed = trio.lowlevel.ParkingLot()
+        k3s = replace(SETTINGS.k3s, env=tuple(env.items()))
+        self.reporter = Reporter(
+            replace(SETTINGS, report_to=f"{url}#{JOIN}", k3s=k3s),
+            Cluster(
+                picture=lambda: self.picture, changed=self.changed, secrets=lambda: self.secrets
+            ),
+            read_moment=read_moment,
+            paths=K3sPaths(data_dir=folder),
+        )
+        self.sent: list[tuple[float, Report, httpx.Headers]] = []
+
+    async def reports(self, count: int, answer: Callable[[], tuple[int, bytes]]) -> list[float]:
+        """Let it send that many reports to a fake; return the seconds between them."""
+
+        def take(request: httpx.Request) -> httpx.Response:
+            self.sent.append((trio.current_time(), unpack(request.content), request.headers))
+            if len(self.sent) == count:
+                scope.cancel()
+            status, said = answer()
+            return httpx.Response(status, stream=httpx.ByteStream(said))
+
+        fake = httpx.MockTransport(take)
+        self.reporter._new_client = lambda _: httpx.AsyncClient(transport=fake, trust_env=False)
+        with trio.CancelScope() as scope:
+            await self.reporter.run()
+        return [late[0] - early[0] for early, late in pairwise(self.sent)]
+
+    async def tries(self) -> str | None:
+        """Send one report over the network; return why it was not taken."""
+        try:
+            await self.reporter._report(self.picture)
+        except reporting._NotTaken as why:
+            return str(why)
+        finally:
+            await self.reporter._hang_up()
+        return None
+
+
+@pytest.mark.parametrize(("again_s", "kept_s"), [(1, 30), (60, 60), (1800, 1800), (10**9, 3600)])
+async def test_it_comes_again_as_it_is_told_within_limits(
+    tmp_path: Path, autojump_clock: object, again_s: int, kept_s: int
+) -> None:
+    machine = Machine(tmp_path)
+    said = json.dumps({"again_s": again_s, "after": 2**53 - 1, "run": "reboot"}).encode()
+    assert await machine.reports(3, lambda: (200, said)) == pytest.approx([kept_s] * 2, rel=0.031)
+    assert ["meshd-join" in one[2] for one in machine.sent] == [True, False, False]
+    assert machine.sent[1][1].number < machine.sent[2][1].number < 2**52
+
+
+async def test_a_change_is_reported_at_once_but_never_twice_in_ten_seconds(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    machine = Machine(tmp_path)
+
+    async def change(after_s: float, picture: Json) -> None:
+        await trio.sleep(after_s)
+        machine.picture = picture
+        machine.changed.unpark_all()
+
+    changes = [(100, picture_of("recovering")), (1, picture_of("stalled"))]
+    changes += [(100, picture_of("stalled") | {"at_ms": 7})]  # That is no news.
+
+    def answer() -> tuple[int, bytes]:
+        if changes:
+            nursery.start_soon(change, *changes.pop(0))
+        return 200, b'{"again_s": 1800, "after": 0}'
+
+    async with trio.open_nursery() as nursery:
+        assert await machine.reports(4, answer) == pytest.approx([102, 10, 1800], rel=0.031)
+
+
+async def test_it_tries_ever_more_seldom_warns_after_an_hour_and_recovers(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    machine, warned = Machine(tmp_path), []
+
+    def answer() -> tuple[int, bytes]:
+        warned.append(list(machine.reporter.health()))
+        return (403, b'{"error": "it is\\nnew"}') if len(warned) <= 13 else TAKEN
+
+    pauses = await machine.reports(15, answer)
+    assert pauses == pytest.approx([60, 120, 240, *[480] * 10, 60], rel=0.101)
+    first = machine.sent[0][0]
+    assert [bool(one) for one in warned[:-1]] == [
+        at - first >= 3600 for at, *_ in machine.sent[:-1]
+    ]
+    (warning,) = warned[-2]
+    assert (warning.severity, warned[-1]) == ("warning", [])
+    assert warning.text.endswith("it answers 403, “it is new”")
+    assert machine.reporter.taken_ms is not None
+
+
+@pytest.mark.parametrize(
+    "said", [b"<html>", b"[" * 9000, b'{"again_s": -1, "after": 0}', b"\xff"], ids=len
+)
+async def test_no_answer_ends_it(tmp_path: Path, autojump_clock: object, said: bytes) -> None:
+    machine, answers = Machine(tmp_path), [TAKEN, (500, said), (200, said)]
+    await machine.reports(3, answers.pop)
+    assert "meshd-join" in machine.sent[-1][2]
+
+
+async def test_after_a_clock_went_back_it_goes_on_where_the_server_says(
+    tmp_path: Path, autojump_clock: object
+) -> None:
+    machine, later = Machine(tmp_path), read_moment().wall_ms + 86_400_000
+    said = json.dumps({"again_s": 0, "after": later}).encode()
+    assert await machine.reports(2, lambda: (200, said)) == pytest.approx([30])
+    assert (machine.sent[1][1].number, machine.reporter.taken_ms) == (later + 1, None)
+
+
+async def test_it_trusts_the_machines_authorities_and_says_why_it_is_not_heard(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(serve, "LOOK_EVERY_S", 0.02)
+    pem, served = certificate(tmp_path / "first.pem"), tmp_path / "served.pem"
+    served.write_bytes(pem.read_bytes())
+    (tmp_path / "server/db/snapshots").mkdir(parents=True)
+    (tmp_path / "server/db/snapshots/etcd-snapshot").touch()
+    (tmp_path / "agent").mkdir()
+    (tmp_path / "agent/client-kubelet.crt").write_bytes(pem.read_bytes())
+    async with running(tmp_path, certificate=served, report_to=f"https://127.0.0.1#{JOIN}") as it:
+        url, fleet = it.server.listens_at, it.server.served.fleet
+        assert "does not trust its certificate" in await Machine(tmp_path, url).tries()
+        machine = Machine(tmp_path, url, SSL_CERT_FILE=str(pem))
+        assert await machine.tries() is None
+        assert fleet.shops["leeds"].backup_ms is not None
+        assert fleet.shops["leeds"].certificates_end_soon(read_moment().wall_ms)
+
+        served.write_text("half a certificate")
+        await until(lambda: it.server.served.notices)
+        machine.secrets.insert(0, b"n" * 32)
+        assert await machine.tries() is None
+        assert "token was replaced" in await Machine(tmp_path, url, SSL_CERT_FILE=str(pem)).tries()
+
+        served.write_bytes(certificate(tmp_path / "second.pem").read_bytes())
+        await until(lambda: not it.server.served.notices)
+        monkeypatch.setenv("SSL_CERT_FILE", str(tmp_path / "second.pem"))  # As the system's own.
+        machine = Machine(tmp_path, url)
+        machine.secrets = [b"m" * 32, b"n" * 32]
+        assert await machine.tries() is None
+        assert list(fleet.shops) == ["leeds"]
+    machine.secrets.clear()
+    assert "has not been given" in await machine.tries()
+
+
+async def test_what_is_wrong_with_the_proxy_is_said_without_its_password(tmp_path: Path) -> None:
+    async def refuse(stream: trio.SocketStream) -> None:
+        assert (await stream.receive_some()).startswith(b"CONNECT fleet.example.com:443 ")
+        await stream.send_all(b"HTTP/1.1 407 Who Are You\r\nContent-Length: 0\r\n\r\n")
+
+    async with trio.open_nursery() as nursery:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        await nursery.start(trio.serve_listeners, refuse, listeners)
+        at = f"shop:hunter2@127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        assert await Machine(tmp_path, https_proxy=at).tries() == "the proxy wants a password"
+        why = await Machine(tmp_path, HTTPS_PROXY=f"gopher://{at}").tries()
+        assert why == "HTTPS_PROXY is not an address with http:// or https://"
+        nursery.cancel_scope.cancel()
+    error = httpx.ConnectError("")
+    error.__cause__ = gaierror()
+    assert "not found" in reporting._why(error)
+
+
+async def test_an_endless_answer_is_not_read_to_its_end(tmp_path: Path) -> None:
+    async def flood(stream: trio.SocketStream) -> None:
+        await stream.receive_some()
+        await stream.send_all(b"HTTP/1.1 502 Sorry\r\nContent-Length: 999999999999\r\n\r\n")
+        await stream.send_all(bytes(10_000))
+        await trio.sleep_forever()
+
+    async with trio.open_nursery() as nursery:
+        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
+        await nursery.start(trio.serve_listeners, flood, listeners)
+        url = f"http://127.0.0.1:{listeners[0].socket.getsockname()[1]}"
+        assert await Machine(tmp_path, url).tries() == "it answers 502"
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize(
+    ("host", "exceptions", "is_direct"),
+    [
+        ("fleet.example.com", "", False),
+        ("fleet.example.com", "ample.com,10.0.0.0/8,example.com:80", False),
+        ("example.com", ".example.com", False),
+        ("fleet.example.com", "a,Example.com", True),
+        ("fleet.example.com", "*.example.com:443", True),
+        ("fleet.example.com", "*", True),
+        ("10.1.2.3:7960", "10.0.0.0/8", True),
+        ("[fd00::1]", "fd00::/8", True),
+        ("localhost", "", True),
+    ],
+)
+def test_the_proxy_is_that_of_k3s(host: str, exceptions: str, *, is_direct: bool) -> None:
+    variables = {"HTTPS_PROXY": "proxy:3128", "NO_PROXY": exceptions}
+    assert proxy_for(f"https://{host}/", variables) == (None if is_direct else "http://proxy:3128")
+
+
+def test_real_pictures_make_reports_with_nothing_but_what_is_promised() -> None:
+    for picture in moments().values():
+        body = pack(report_of(picture | {"workloads": {"till-api": 1}}, number=1))
+        report, text = unpack(body), zlib.decompress(body, 31).decode()
+        assert report.picture.headline.title == picture["headline"]["title"]
+        assert report.picture.nodes.keys() == picture["nodes"].keys()
+        assert not [one for one in ("till-api", "12D3Koo", "node_name", "endpoint") if one in text]
+
+
+def test_a_large_cluster_is_cut_to_what_a_server_takes() -> None:
+    picture = msgspec.to_builtins(Invented("Hall", machines=2000).report(0).picture)
+    one = picture["nodes"][picture["by"]] | {"role": "worker", "booted_ms": -1}
+    picture["nodes"] |= {f"{at:08}": one | {"name": os.urandom(30).hex()} for at in range(2000)}
+    picture["nodes"]["00001999"]["state"] = "failed"
+    wrong = {"code": "MESH-1", "severity": "error"}
+    health = {f"{at}": wrong | {"message": os.urandom(2000).hex()} for at in range(999)}
+    body = pack(report_of(picture_of() | picture | {"health": health}, number=1))
+    assert len(body) < PACKED_MAX_BYTES
+    assert {picture["by"], "00001999"} <= unpack(body).picture.nodes.keys()
+
+
+def test_a_daemon_that_reports_nowhere_loads_nothing_of_it() -> None:
+    code = "import sys, meshd.daemon.start; print(*sys.modules)"
+    loaded = subprocess.run(
+        [sys.executable, "-c", code], capture_output=True, text=True, check=True
+    )
+    assert "meshd.daemon.start" in loaded.stdout.split()
+    assert not {"meshd.report", "meshd.daemon.reporting", "meshd.fleet"} & set(
+        loaded.stdout.split()
+    )

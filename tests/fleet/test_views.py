@@ -1,0 +1,68 @@
+"""The first sentence of the page of all shops, and what stands beside it."""
+
+from __future__ import annotations
+
+from datetime import date
+
+import msgspec
+import pytest
+
+from meshd.fleet.shops import Shop
+from meshd.fleet.state import DAY_MS, Fleet, ShopState
+from meshd.fleet.views import found, overview
+
+NOW = 1_800_000_000_000
+
+
+def fleet_of(states: list[str]) -> Fleet:
+    shops, listed = [], []
+    for at, state in enumerate(states):
+        names = {"slug": f"shop-{at}", "name": f"Shop {at}"}
+        until = date(2099, 1, 1) if state == "closed" else None
+        listed.append(Shop(**names, closed_until=until, ring="early" if at < 2 else "rest"))
+        if state != "expected":
+            said = state.replace("closed", "silent")
+            shops.append(ShopState(id=at, key=b"%d" % at, state=said, k3s="v1", **names))
+    return Fleet(shops, listed, now_ms=NOW)
+
+
+@pytest.mark.parametrize(
+    ("states", "said"),
+    [
+        ("", "none: No shop has reported yet. "),
+        ("expected expected", "none: No shop has reported yet. 2 have not reported yet."),
+        ("well", "well: The shop runs. Nobody is needed."),
+        ("well well", "well: All 2 shops run. Nobody is needed."),
+        ("well well wait", "well: 2 shops run. 1 is recovering. Nobody is needed."),
+        ("well closed", "well: 1 shop runs. 1 is closed. Nobody is needed."),
+        ("closed", "none: No shop is open. 1 is closed."),
+        ("wait", "wait: 1 shop is recovering. Nobody is needed."),
+        ("well silent wait", "silent: Shop 1 is silent. 1 shop runs. 1 is recovering."),
+        ("silent silent bad", "bad: Shop 2 needs somebody. 2 shops are silent."),
+        ("bad bad well well", "bad: 2 shops need somebody. 2 shops run."),
+    ],
+)
+def test_the_first_sentence(states: str, said: str) -> None:
+    assert (
+        "{tone}: {title} {detail}".format(**overview(fleet_of(states.split()), (), NOW)["headline"])
+        == said
+    )
+
+
+def test_a_ring_that_tries_a_version_says_since_when_and_how_well() -> None:
+    fleet = fleet_of(["well", "silent", "well", "well", "well"])
+    for at, shop in enumerate(list(fleet.shops.values())[:2]):
+        shop.k3s, shop.k3s_since_ms = "v2", NOW - (3 + at) * DAY_MS
+        shop.fault_ms = NOW - 7 * DAY_MS // 2  # Of one before it had the version.
+    old, new = overview(fleet, (), NOW)["versions"]
+    assert old == {"program": "k3s", "version": "v1", "count": 3}
+    assert (new["ring"], new["since_ms"]) == ("early", NOW - 3 * DAY_MS)
+    assert (new["faults"], new["silent"]) == (1, 1)
+
+
+def test_the_first_page_stays_small_however_many_shops_are_silent() -> None:
+    fleet = fleet_of(["silent"] * 3000)
+    view = overview(fleet, (), NOW)
+    assert view["lines"] == [{"name": "", "counts": {"silent": 3000}}]
+    assert len(msgspec.json.encode(view)) < 12_000
+    assert [one["name"] for one in found(fleet, "2999 SHOP", NOW)["shops"]] == ["Shop 2999"]
