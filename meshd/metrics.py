@@ -18,6 +18,7 @@ from prometheus_client.registry import Collector
 
 from meshd.events import Channel
 from meshd.figures import Figures
+from meshd.status import ReportStatus
 
 Direction = Literal["in", "out"]
 Sample = tuple[tuple[str, ...], float]
@@ -67,6 +68,9 @@ class Tally:
     carried: Callable[[], tuple[int, int]] = lambda: (0, 0)
     """How many connections are passed on for other members, and how many bytes were."""
 
+    reports: Callable[[], ReportStatus | None] = lambda: None
+    """How the reports to the page of all shops are going."""
+
     overlay_bytes: Counter[tuple[str, str]] = field(default_factory=Counter)
     """Of packets in the overlay's tunnel, by way and direction."""
     overlay_dropped: Counter[str] = field(default_factory=Counter)
@@ -112,6 +116,11 @@ def _one(value: float | None) -> list[Sample]:
     return [] if value is None else [((), float(value))]
 
 
+def _reported(of: Snapshot) -> list[Sample]:
+    reports = of.tally.reports()
+    return [] if reports is None else _one((reports.taken_ms or 0) / 1000)
+
+
 def _frames(counts: Counter[tuple[Channel, Direction]]) -> Iterator[Sample]:
     directions: tuple[Direction, ...] = ("in", "out")
     for channel in Channel:
@@ -140,6 +149,13 @@ METRICS: tuple[Metric, ...] = (
         kind="gauge",
         help="Since the daemon began its work; imports are not counted.",
         read=lambda of: _one(of.now - of.tally.started_at),
+    ),
+    Metric(
+        name="meshd_report_timestamp_seconds",
+        kind="gauge",
+        help="When the page of all shops last took a report from this machine; 0: not since the "
+        "daemon's start. Only with p2p.meshd.report_to.",
+        read=_reported,
     ),
     Metric(
         name="meshd_role_info",

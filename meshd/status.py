@@ -61,6 +61,7 @@ class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
     quorum: int  # In an open network as far as this node knows; it grows.
     control_plane: int
     name: str | None = None  # What people call the cluster: p2p.meshd.cluster_name.
+    fleet_url: str | None = None  # The page of all shops: p2p.meshd.report_to without secrets.
 
 
 class OwnStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -158,6 +159,13 @@ class RepairStatus(msgspec.Struct, frozen=True, kw_only=True):
         return f"it waits for {self.waiting_for}{then}"
 
 
+class ReportStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How this machine's reports to the page of all shops are going."""
+
+    taken_ms: int | None  # When the last one was taken.
+    problem: str | None  # Why the newest one was not.
+
+
 class LedgerStatus(msgspec.Struct, frozen=True, kw_only=True):
     """This node's replica."""
 
@@ -193,6 +201,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     at_ms: int  # When this was so, by this node's wall clock.
     headline: Headline | None = None
     repair: RepairStatus | None = None  # None if no server can care for the others.
+    reports: ReportStatus | None = None  # None without p2p.meshd.report_to.
 
 
 def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
@@ -217,6 +226,7 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
             quorum=state.quorum,
             control_plane=node.bounds.control_plane,
             name=node.cluster_name,
+            fleet_url=node.fleet_url,
         ),
         node=OwnStatus(
             id=node.me,

@@ -42,6 +42,7 @@ OTHER_PROGRAMS = {
 
 NOT_TYPED = {
     "events -f": "it goes on until somebody ends it",
+    "fleet serve": "it goes on until somebody ends it: tests/lab/test_fleet.py types it",
     "token join --machines": "must be typed on a member: tests/lab/test_limits.py does it",
     "token rotate": "must be typed on a server: tests/lab/test_rotation.py does it",
     "token show": "must be typed on a member: tests/lab/test_rotation.py does it",

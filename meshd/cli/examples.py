@@ -186,6 +186,31 @@ _EXAMPLES = {
         meshd explain join n2                       # how far another one is
         meshd explain MESH-3102                     # an error code
     """,
+    "meshd fleet": """
+        meshd fleet serve --report-to https://fleet.example.com    # the server of the page
+        meshd fleet link                                           # lets a person read it
+        meshd fleet link --shops                                   # for p2p.meshd.report_to
+    """,
+    "meshd fleet forget": """
+        meshd fleet forget leeds-briggate
+        meshd fleet forget "Leeds, Briggate"
+        meshd fleet forget leeds-briggate-2 --yes --dir /var/lib/meshd-fleet
+    """,
+    "meshd fleet init": """
+        meshd fleet init shops.csv --dry-run        # shows how the list is read
+        meshd fleet init shops.csv --report-to 'https://fleet.example.com/#…' --vip 10.0.0.50
+        meshd fleet init shops.csv --report-to none --vip none --into files
+    """,
+    "meshd fleet link": """
+        meshd fleet link
+        meshd fleet link --new                      # all older links stop working
+        meshd fleet link --shops                    # the value of p2p.meshd.report_to
+    """,
+    "meshd fleet serve": """
+        meshd fleet serve                           # to try it on this machine
+        meshd fleet serve --report-to https://fleet.example.com --shops shops.csv
+        meshd fleet serve --listen 0.0.0.0:443 --certificate chain.pem --key key.pem
+    """,
     "meshd k3s-gate": """
         meshd k3s-gate --unit k3s
         meshd k3s-gate -- /usr/local/bin/k3s server

@@ -12,6 +12,7 @@ from urllib.parse import urlsplit
 
 import click
 
+from meshd.cli.fleet_init import init
 from meshd.cli.options import ask_first, duration, yes_option
 from meshd.errors import MeshdError
 
@@ -160,3 +161,6 @@ def forget(shop: str, folder: Path, *, yes: bool) -> None:
         ask_first(f"This deletes {found.slug} and its past from the page.", yes=yes)
         store.forget(found.id)
     click.echo(f"{found.slug} is forgotten")
+
+
+fleet.add_command(init)

@@ -108,10 +108,20 @@ def _summary(content: Json) -> str:
         waits = f"{repair.get('by')} waits for {repair.get('waiting_for')}"
         lines.append(("servers", cell(repair.get("doing") or waits)))
     lines.append(("vip", _vip(content["vip"])))
+    if content.get("reports"):
+        lines.append(("reports", cell(_reports(content))))
     ledger = content["ledger"]
     rejected = f", {ledger['rejected']} from others refused" if ledger["rejected"] else ""
     lines.append(("ledger", f"{ledger['entries']} entries{rejected}"))
     return "\n".join(f"{name:<9}{text}" for name, text in lines)
+
+
+def _reports(content: Json) -> str:
+    reports, to = content["reports"], content["network"]["fleet_url"].split("/")[2]
+    when = "none yet"
+    if reports["taken_ms"] is not None:
+        when = f"{span(max(0, content['at_ms'] - reports['taken_ms']) / 1000)} ago"
+    return f"to {to}, {when}" + (f": {reports['problem']}" if reports["problem"] else "")
 
 
 def seats_in(content: Json) -> int:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import random
+import re
 import socket
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -77,7 +78,9 @@ from meshd.mesh.keyring import Keyring
 from meshd.metrics import Tally
 from meshd.node import Newcomer, Node, RelayWishes
 from meshd.observe import DaemonLog, open_log, shown_at_the_end
+from meshd.picture import build_picture
 from meshd.schema import Facts
+from meshd.status import ReportStatus
 from meshd.storage import Saved, SqliteStore
 from roles import ClusterPlan, Finding
 from roles.roll import read_roll
@@ -268,12 +271,40 @@ async def _serve(
         nursery.start_soon(watch_ports, driver, events)
         nursery.start_soon(watch_own_clock, events)
         nursery.start_soon(watch_meeting, driver, mesh, events)
-        nursery.start_soon(_watch_health, opened, looks, driver, events)
+        nursery.start_soon(_watch_and_report, opened, looks, driver, events)
         view = _view(opened, driver, partial(gather, settings, mesh), cluster)
         operations = _operations(opened, driver, cluster)
         nursery.start_soon(follow_moves, lambda: driver.node, operations.reset, opened.log)
         nursery.start_soon(_answer, view, operations, driver, sockets)
         nursery.start_soon(keep_told, run_dir / "meshd.sock")
+
+
+async def _watch_and_report(
+    opened: Opened, looks: Looks, driver: Driver[Node], events: EventSink
+) -> None:
+    """Watch this machine's health; report to the page of all shops, if the file names one."""
+    if opened.settings.report_to is None:
+        await _watch_health(opened, looks, driver, events)
+        return
+    from meshd.daemon.reporting import Cluster, Reporter  # noqa: PLC0415 - Most clusters do not.
+
+    cluster = Cluster(
+        picture=lambda: build_picture(driver.node, read_moment()),
+        changed=driver.history_grew,
+        secrets=lambda: opened.keyring.lineage,
+    )
+    reporter = Reporter(opened.settings, cluster, read_moment=read_moment)
+    opened.tally.reports = lambda: ReportStatus(
+        taken_ms=reporter.taken_ms, problem=reporter.problem
+    )
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(reporter.run)
+        await _watch_health(opened, {**looks, "reports": reporter.health}, driver, events)
+
+
+def _fleet_url(report_to: str | None) -> str | None:
+    """Return the page of all shops: without the part after `#`, and without a password."""
+    return report_to and re.sub(r"(?<=://)[^/]*@|#.*", "", report_to)
 
 
 async def _answer(
@@ -386,6 +417,7 @@ def _build_node(opened: Opened, facts: Facts) -> Node:
         repair_after_s=opened.settings.repair_after_s,
         newcomer=Newcomer(root=opened.settings.network.cluster),
         cluster_name=opened.settings.cluster_name,
+        fleet_url=_fleet_url(opened.settings.report_to),
         relaying=RelayWishes(
             named=opened.settings.relays, control_plane=opened.settings.relayed_control_plane
         ),

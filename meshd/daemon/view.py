@@ -57,7 +57,8 @@ class View:
         """Return the Status object of the public contract, encoded."""
         status = self._status()
         headline = spoken(headline_of(status), status.at_ms)
-        return msgspec.json.encode(msgspec.structs.replace(status, headline=headline))
+        whole = msgspec.structs.replace(status, headline=headline, reports=self._tally.reports())
+        return msgspec.json.encode(whole)
 
     def _status(self) -> Status:
         now = self._read_moment()

@@ -92,6 +92,13 @@ class Keyring(Sequence[NetworkKeys]):
         return replace(self._network, secret=self._secrets[0], epoch=self._roll.number, hidden=())
 
     @property
+    def lineage(self) -> tuple[bytes, ...]:
+        """All secrets, the newest first; none until this node has the newest and the older ones."""
+        newest = self.newest
+        is_whole = newest is not None and (newest.epoch == 0 or len(self._secrets) > 1)
+        return self._secrets if is_whole else ()
+
+    @property
     def is_guest(self) -> bool:
         """Whether this node has a token with limits, and was not given the newest secret yet."""
         return self._network.limits is not None

@@ -100,10 +100,11 @@ class Node:
         repair_after_s: float = 600.0,
         newcomer: Newcomer = AT_ONCE,
         cluster_name: str | None = None,
+        fleet_url: str | None = None,
     ) -> None:
         assert facts.bounds == bounds
         self.me, self.network_id, self.cluster_name = signer.node_id, network_id, cluster_name
-        self.bounds = bounds
+        self.bounds, self.fleet_url = bounds, fleet_url
         self.facts = facts
         self.vip = vip
         self._view = EntriesRead(self.me)

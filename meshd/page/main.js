@@ -48,7 +48,8 @@ function draw() {
   const proofs = { areShown: state.proofs, toggle: () => set({ proofs: !state.proofs }) };
   fill(document.body, [
     h("main", { key: "main" },
-      h("header", {}, h("b", {}, cluster), ` as ${called(picture.by, picture)} ${given ? "saw" : "sees"} it`,
+      h("header", {}, /^https?:\/\//.test(picture.network.fleet_url) && [h("a", { href: picture.network.fleet_url }, "All shops"), " › "],
+        h("b", {}, cluster), ` as ${called(picture.by, picture)} ${given ? "saw" : "sees"} it`,
         views.length > 1 && h("nav", { "aria-label": "Views" }, views.map((one) => h("a", {
           key: one, href: `../${one}/`, "aria-current": location.pathname === `/${one}/` && "page",
         }, one)))),

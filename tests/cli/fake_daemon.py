@@ -29,6 +29,7 @@ FORMED: Json = {
     "kind": "Status",
     "network": {
         "name": None,
+        "fleet_url": None,
         "id": "oak-7f3a9c12",
         "bound": "bounded",
         "nodes_max": 5,
@@ -115,6 +116,7 @@ FORMED: Json = {
     },
     "health": [],
     "repair": None,
+    "reports": None,
     "at_ms": 1_790_000_000_000,
     "headline": {
         "tone": "wait",

@@ -66,6 +66,16 @@ def test_a_formed_cluster_at_a_glance(meshd: Meshd, daemon: FakeDaemon) -> None:
     assert (ran.code, ran.err) == (0, "")
 
 
+def test_reports_have_a_line(meshd: Meshd, daemon: FakeDaemon) -> None:
+    network = {**FORMED["network"], "fleet_url": "https://fleet.example.com/"}
+    for reports, said in (
+        ({"taken_ms": FORMED["at_ms"] - 12_000, "problem": None}, "12s ago"),
+        ({"taken_ms": None, "problem": "it answers 502"}, "none yet: it answers 502"),
+    ):
+        daemon.status = {**FORMED, "network": network, "reports": reports}
+        assert f"\nreports  to fleet.example.com, {said}\n" in meshd("status").out
+
+
 def test_waiting_names_what_it_waits_for_and_is_not_healthy(
     meshd: Meshd, daemon: FakeDaemon
 ) -> None:

@@ -27,7 +27,7 @@ def test_who_stays_learns_the_newest_secret_and_all_before_it() -> None:
     assert (member.newest.secret, member.newest.epoch) == (new.secret, 3)
     stranger.follow(new.roll, new.copies)
     assert list(stranger) == [derive_keys(network_of(SECRET))]
-    assert stranger.newest is None
+    assert (stranger.newest, stranger.lineage) == (None, ())
 
 
 def test_a_newcomer_learns_the_older_secrets_from_the_one_in_its_token() -> None:
@@ -35,8 +35,9 @@ def test_a_newcomer_learns_the_older_secrets_from_the_one_in_its_token() -> None
     replaced(server, 1, ["server"])
     new = replaced(server, 2, ["server"])
     newcomer = keyring("newcomer", new.secret)
-    assert newcomer.first == new.secret
+    assert (newcomer.first, newcomer.lineage) == (new.secret, ())
     newcomer.follow(new.roll, new.copies)
+    assert (newcomer.lineage[::2], len(newcomer.lineage)) == ((new.secret, SECRET), 3)
     assert newcomer.first == SECRET
     assert new.roll.admits(node_of("newcomer"), newcomer.ticket)
     assert not new.roll.admits(node_of("newcomer"), keyring("newcomer").ticket)
