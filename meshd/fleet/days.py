@@ -6,6 +6,7 @@ Invariant: what may be two different days is refused.
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, timedelta
 
@@ -15,7 +16,21 @@ _MONTHS = (
 )  # fmt: skip
 _TIME = re.compile(r"(,? |t)\d{1,2}:\d\d.*")
 _FILLER = re.compile(r"(?<=\d)(st|nd|rd|th)\b|^(mon|tue|wed|thu|fri|sat|sun)[a-z]*")
+_EITHER_WAY = re.compile(r"(\d\d?)[-/](\d\d?)[-/](\d\d|\d{4})\b.*")
 _SERIAL_ZERO = date(1899, 12, 30)  # A spreadsheet counts days from here.
+
+
+def settled(column: Iterable[str]) -> dict[str, str]:
+    """Return days such as 03/02/2027 in a form that has one meaning, if the column shows which.
+
+    31/01/2027 in another row says that the day comes first.
+    """
+    found = [match for cell in column if (match := _EITHER_WAY.fullmatch(cell))]
+    places = {place for match in found for place in (1, 2) if int(match[place]) > 12}
+    if len(places) != 1:
+        return {}
+    (day,) = places
+    return {one[0]: f"{one[day]}.{one[3 - day]}.{one[3]}" for one in found}
 
 
 def day_of(text: str) -> date:

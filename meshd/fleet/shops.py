@@ -16,7 +16,7 @@ from ipaddress import IPv4Address
 from itertools import islice
 
 from meshd.config.values import NAME_CHARACTERS_MAX
-from meshd.fleet.days import day_of
+from meshd.fleet.days import day_of, settled
 from meshd.fleet.spreadsheet import SEPARATORS, Row, Unreadable, lines_of, rows_of
 
 LIST_SIZE_MAX_BYTES = 8 << 20
@@ -122,8 +122,10 @@ def read_shops(content: bytes) -> ShopList:
         notes.append(f"line {rows.pop().line} is a total, not a shop")
     shops: dict[str, Shop] = {}
     faults: list[str] = []
+    at = columns.get("closed_until", head.width)
+    days = settled(row.cells[at] for row in rows if at < len(row.cells))
     for row in rows:
-        shop, wrong = _shop(row, head, columns)
+        shop, wrong = _shop(row, head, columns, days)
         if shop is not None and (first := shops.setdefault(shop.slug, shop)) is not shop:
             how = "is in" if first.name == shop.name else f"is too like “{first.name}” in"
             wrong.append(f"“{shop.name}” {how} line {first.line}: each shop needs its own name")
@@ -208,7 +210,9 @@ def _has_streets(rows: list[Row], at: int) -> bool:
     return has_words and not any(re.match(r"\d+\.\d+\.\d", one) for one in cells)
 
 
-def _shop(row: Row, head: Row, columns: dict[str, int]) -> tuple[Shop | None, list[str]]:
+def _shop(
+    row: Row, head: Row, columns: dict[str, int], days: dict[str, str]
+) -> tuple[Shop | None, list[str]]:
     """Return the shop of a row, if it has one, and what is wrong."""
     if len(row.cells) > head.width:
         what = f"it has {len(row.cells)} cells, but there are {head.width} columns"
@@ -220,6 +224,8 @@ def _shop(row: Row, head: Row, columns: dict[str, int]) -> tuple[Shop | None, li
     if why := _unfit_text(name, NAME_CHARACTERS_MAX):
         return None, [f"the name {_quoted([name])} {why}"]
     given = {field: cell for field, cell in given.items() if cell and cell.lower() not in _NOTHING}
+    if given.get("closed_until") in days:
+        given["closed_until"] = days[given["closed_until"]]
     wrong = dict(_unfit_cells(given))
     fine = {field: cell for field, cell in given.items() if field not in wrong}
     until = day_of(fine.pop("closed_until")) if "closed_until" in fine else None

@@ -18,6 +18,7 @@ SEPARATORS = (",", ";", "\t", "|")
 _SAVE = "save the list as “CSV UTF-8”"
 _WORKBOOKS = (b"PK\x03\x04", b"\xd0\xcf\x11\xe0")  # xlsx, ods and numbers; xls.
 _INVISIBLE = re.compile("[\u00ad\u200b\u200e\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
+_COLOUR = re.compile("\x1b\\[[0-9;]*m")
 # What other code pages look like in Windows-1252: a run of accents (Cyrillic, Greek, Chinese),
 # a sign or an accented capital within a word (Polish, the Mac's own).
 _MISREAD = re.compile("[^\0-~]{4}|Ÿ|[\u0192\u02c6\u02dc†‡‰¢¤¥¦¨¬¯±³¹¼½¾][^\\W\\d]|[a-z][À-ÖØ-ÞŠŽ]")
@@ -54,7 +55,8 @@ def lines_of(content: bytes) -> tuple[list[str], bool]:
         is_guess = True
     if any("\0" in line.rstrip("\0") for line in lines):
         raise Unreadable(f"it is not text: {_SAVE}")
-    return [_INVISIBLE.sub("", line).rstrip("\0\x1a") for line in lines], is_guess
+    plain = (_COLOUR.sub("", _INVISIBLE.sub("", line)) for line in lines)
+    return [line.rstrip("\0\x1a") for line in plain], is_guess
 
 
 def _line(content: bytes, number: int) -> str:
@@ -69,7 +71,7 @@ def _line(content: bytes, number: int) -> str:
 
 
 def rows_of(lines: list[str], separator: str) -> Iterator[Row]:
-    """Yield the rows, without empty ones and comments.
+    """Yield the rows, without empty ones, comments and the fence of a code block.
 
     Raises:
         Unreadable: a quotation mark is never closed.
@@ -85,7 +87,7 @@ def rows_of(lines: list[str], separator: str) -> Iterator[Row]:
             cells = [_plain(cell) for cell in found]
             while cells and not cells[-1]:
                 cells.pop()
-            if cells and not cells[0].startswith("# "):
+            if cells and not cells[0].startswith(("# ", "```")):
                 yield Row(line=line, cells=tuple(cells), width=len(found))
             line = reader.line_num + 1
     except csv.Error:

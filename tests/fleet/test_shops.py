@@ -39,6 +39,8 @@ FORMS = {
     "empty rows": f"\n{HEAD},,,\n{LEEDS}\n{KOLN},,,,,,\n\x1a".encode(),
     "two files in one": f"{HEAD}{LEEDS}\ufeff{HEAD}{KOLN}".encode(),
     "comment": f"{HEAD}{LEEDS}# Germany\n{KOLN}".encode(),
+    "code block": f"```csv\n{PLAIN}```\n".encode(),
+    "colours": PLAIN.replace("West", "\x1b[32mWest\x1b[0m").encode(),
     "total": f"{PLAIN}Total,2\n".encode(),
     "spaces": PLAIN.replace(",", " , ").replace("Leeds , ", "Leeds,\u00a0").encode(),
     "line break": PLAIN.replace("Leeds, ", "Leeds,\n").encode(),
@@ -159,6 +161,14 @@ def test_a_slug_is_safe_as_a_file_name(name: str) -> None:
 )  # fmt: skip
 def test_a_day_is_read_in_each_form(text: str) -> None:
     assert day_of(text) == date(2027, 1, 31)
+
+
+@pytest.mark.parametrize(
+    ("other", "meant"), [("31/01/2027", date(2027, 2, 3)), ("1/31/27", date(2027, 3, 2))]
+)
+def test_another_row_shows_whether_the_day_comes_first(other: str, meant: date) -> None:
+    found = read_shops(f"name,closed until\nA,03/02/2027\nB,{other}\n".encode())
+    assert [shop.closed_until for shop in found.shops] == [meant, date(2027, 1, 31)]
 
 
 def test_a_shop_is_closed_on_its_last_day() -> None:
