@@ -1,0 +1,149 @@
+"""The gate between two rings opens only for what the first ring has proved."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner, Result
+
+from meshd.cli import fleet_wait
+from meshd.errors import MeshdError
+from meshd.fleet.gate import Gate, judge
+from meshd.fleet.state import DAY_MS
+from meshd.fleet.views import ShopRow, Shops
+
+NOW = 1_800_000_000_000
+OLD, NEW = "v1.34.1+k3s1", "v1.34.2+k3s1"
+GATE = Gate(versions={"k3s": NEW.removeprefix("v")}, for_ms=3 * DAY_MS)
+
+
+def ring(**york: Any) -> Shops:
+    """Leeds has proved the version; York has, but for what is given."""
+    proved = {"state": "well", "k3s": NEW, "k3s_since_ms": NOW - 3 * DAY_MS, "title": "It is so."}
+    rows = (
+        ShopRow(slug="leeds", name="Leeds", **proved),
+        ShopRow(slug="york", name="York", **proved | york),
+    )
+    return Shops(at_ms=NOW, shops=rows)
+
+
+CASES: dict[str, tuple[dict[str, Any], str]] = {
+    "proved": ({}, "open"),
+    "a fault with the old version": ({"fault_ms": NOW - 4 * DAY_MS}, "open"),
+    "closed": ({"closed": True, "state": "silent", "k3s": OLD}, "open"),
+    "too new": ({"k3s_since_ms": NOW - 3 * DAY_MS + 1}, "waits"),
+    "the old version": ({"k3s": OLD}, "waits"),
+    "a longer version": ({"k3s": f"{NEW}0"}, "waits"),
+    "half upgraded": ({"k3s": f"{OLD}, {NEW}"}, "waits"),
+    "silent": ({"state": "silent"}, "waits"),
+    "never heard": ({"state": "expected", "k3s": ""}, "waits"),
+    "not heard since a restart": ({"awaited": True}, "waits"),
+    "mends itself": ({"state": "wait"}, "waits"),
+    "calls for a moment": ({"state": "bad"}, "waits"),
+    "a fault that is over": ({"fault_ms": NOW - DAY_MS}, "fails"),
+    "a fault half upgraded": ({"k3s": f"{OLD}, {NEW}", "fault_ms": NOW - DAY_MS}, "fails"),
+    "a fault during the wait": ({"k3s": OLD, "state": "bad", "fault_ms": NOW}, "fails"),
+}
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_the_verdict(case: str) -> None:
+    york, wanted = CASES[case]
+    verdict = judge(GATE, ring(**york), began_ms=NOW - 1000)
+    assert ("fails" if verdict.failed else "open" if verdict.is_open else "waits") == wanted
+
+
+def test_without_a_version_the_time_counts_back() -> None:
+    gate = Gate(versions={}, for_ms=DAY_MS)
+    assert judge(gate, ring(fault_ms=NOW - DAY_MS - 1), began_ms=NOW).is_open
+    assert judge(gate, ring(fault_ms=NOW - DAY_MS + 1), began_ms=NOW).failed
+
+
+def test_no_shop_proves_nothing() -> None:
+    gate = Gate(versions={}, for_ms=0, excepted=frozenset({"leeds"}))
+    assert not judge(gate, ring(closed=True), began_ms=NOW).is_open
+
+
+Script = list[Shops | int]
+
+
+@pytest.fixture
+def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+    """What a server answers in turn, the last again and again: shops, or a status."""
+    script: Script = []
+
+    class Answer(BaseHTTPRequestHandler):
+        def answer(self) -> None:
+            asked = (self.path, self.headers["Authorization"])
+            found = script.pop(0) if script[1:] else script[0]
+            found = found if asked == ("/all/v1/shops?ring=early", "Bearer hunter2") else 400
+            self.send_response(found if isinstance(found, int) else 200)
+            self.send_header("Location", self.path)
+            self.end_headers()
+            self.wfile.write(msgspec.json.encode(found))
+
+        do_GET = answer  # noqa: N815
+
+        def log_message(self, *_: object) -> None: ...
+
+    with HTTPServer(("127.0.0.1", 0), Answer) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        link = f"http://127.0.0.1:{server.server_port}/all/enter#hunter2"
+        monkeypatch.setenv(fleet_wait.VARIABLE, link)
+        monkeypatch.setenv("no_proxy", "127.0.0.1")
+        monkeypatch.setattr(fleet_wait, "ASK_EVERY_S", 0.0)
+        yield script
+        server.shutdown()
+
+
+def run(*options: str) -> Result:
+    words = ["--ring", "early", "--k3s", NEW, "--for", "3d", *options]
+    return CliRunner().invoke(fleet_wait.wait, words, catch_exceptions=False)
+
+
+def test_a_wait_outlasts_a_restart_of_the_server(answers: Script) -> None:
+    answers += [ring(k3s=OLD), ring(k3s=OLD), 502, ring(k3s_since_ms=NOW - DAY_MS), ring()]
+    ran = run()
+    assert ran.stdout == f"ring early: all 2 shops are well with k3s {NEW}, after 72 hours\n"
+    first, second, third = ran.stderr.splitlines()
+    assert (first, third) == (f"waiting: York has k3s {OLD}", "waiting: 48 hours to go")
+    assert second.endswith("does not answer: HTTP status 502")
+
+
+@pytest.mark.parametrize(
+    ("script", "options", "code", "said"),
+    [
+        ([ring(k3s=OLD), ring(state="bad", fault_ms=NOW)], (), 1, "York needs somebody: It is so"),
+        ([ring(state="silent")], ("--timeout", "0"), 5, "York is silent"),
+        ([Shops(at_ms=NOW, shops=())], (), 2, "ring early has no shop"),
+        ([ring()], ("--except", "Yrok"), 2, "has no shop yrok"),
+        ([403], (), 4, "does not accept this link"),
+        ([200], (), 3, "something else answers"),
+        ([302, ring()], (), 3, "HTTP status 400"),  # The secret did not follow.
+        ([], ("--link-file", "https://a/enter#hunter2"), 2, "does not belong on the command line"),
+    ],
+)
+def test_each_other_end_has_its_code(
+    answers: Script, script: Script, options: tuple[str, ...], code: int, said: str
+) -> None:
+    answers += script
+    with pytest.raises(MeshdError, match=said) as raised:
+        run(*options)
+    assert raised.value.exit_code == code
+    assert "hunter2" not in raised.value.render()
+
+
+def test_a_shop_can_be_left_out_by_its_name(answers: Script) -> None:
+    answers.append(ring(fault_ms=NOW))
+    assert "the shop is well" in run("--except", "York").stdout
+
+
+def test_a_link_without_encryption_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv(fleet_wait.VARIABLE, "http://fleet.invalid/enter#hunter2")
+    with pytest.raises(MeshdError, match="no link with https://"):
+        run()
