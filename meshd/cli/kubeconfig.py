@@ -8,8 +8,11 @@ from __future__ import annotations
 
 import base64
 import os
+import shlex
+import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from datetime import date, timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -18,7 +21,7 @@ import click
 
 from meshd.cli import kubefile
 from meshd.cli.client import Client, Json
-from meshd.cli.output import read_stdin, run_dir_option
+from meshd.cli.output import cell, read_stdin, run_dir_option
 from meshd.errors import MeshdError, NotPermitted, UsageError
 from meshd.firewall import api_url
 
@@ -32,6 +35,12 @@ SOON = timedelta(days=30)
 BACKUP = ".before-meshd"
 """Ends the name of the copy of a file that was changed."""
 
+TLS_NAME = "kubernetes"
+"""Each server's certificate has this name (k3s: `genServerCerts`), but not its name in a VPN."""
+
+_AS_ROOT = 'if [ "$(id -u)" = 0 ]; then exec "$@"; else exec sudo -n "$@"; fi'
+_ANSWER_MAX_BYTES = 1 << 18
+
 
 @click.command()
 @click.argument("path", required=False)
@@ -44,10 +53,15 @@ BACKUP = ".before-meshd"
     metavar="FILE",
     help="Private key of one of p2p.meshd.admins, for nodes that are not servers; - reads stdin.",
 )
+@click.option(
+    "--via", metavar="USER@HOST",
+    help="Get it from that server through SSH; kubectl then connects to the same host.",
+)  # fmt: skip
 @run_dir_option
 def kubeconfig(
     path: str | None,
     key_file: str | None,
+    via: str | None,
     run_dir: Path,
     *,
     merge: bool,
@@ -57,7 +71,7 @@ def kubeconfig(
     """Write an administrator's kubeconfig to PATH, or to stdout (-, or no PATH).
 
     On a control-plane node only root gets it. On other nodes it needs a private key that belongs to
-    one of p2p.meshd.admins.
+    one of p2p.meshd.admins. Without a virtual address a file also gets a context for each server.
     """
     if merge and path == "-":
         raise UsageError(
@@ -66,9 +80,23 @@ def kubeconfig(
     if set_current and not merge:
         raise UsageError(
             "MESH-7055",
-            "--set-current is for --merge: a kubeconfig of its own has one context",
+            "--set-current is for --merge: in a file of its own the context is current",
             fix="add --merge, or leave --set-current out",
         )
+    if via is not None and key_file:
+        raise UsageError("MESH-7055", "--via asks a server, which needs no --key")
+    access, others = _here(run_dir, key_file) if via is None else (_through_ssh(via, run_dir), [])
+    if merge:
+        file = Path(path) if path else _own_file(os.environ)
+        _merge(file, access, set_current=set_current, force=force)
+    elif path is None or path == "-":  # Scripts look for the one line with `server:` in it.
+        click.echo(kubefile.fresh(replace(access, each_server=()), others), nl=False)
+    else:
+        _write(Path(path), access, others, force=force)
+
+
+def _here(run_dir: Path, key_file: str | None) -> tuple[kubefile.Access, list[str]]:
+    """Return the access that this machine's daemon gives, and the URLs of the other servers."""
     client = Client(run_dir)
     status = client.get("/v1/status")
     _refuse_provisional(status)
@@ -82,13 +110,49 @@ def kubeconfig(
         raise MeshdError(
             "MESH-7047", f"what k3s wrote for its administrator is not a kubeconfig: {error}"
         ) from None
-    if merge:
-        file = Path(path) if path else _own_file(os.environ)
-        _merge(file, access, set_current=set_current, force=force)
-    elif path is None or path == "-":
-        click.echo(kubefile.fresh(access, others), nl=False)
-    else:
-        _write(Path(path), access, others, force=force)
+    return replace(access, each_server=_each_server(status)), others
+
+
+def _through_ssh(destination: str, run_dir: Path) -> kubefile.Access:
+    """Return the access that a server gives, at the host by which SSH knows it.
+
+    Only the certificates and the key are taken: a kubeconfig can make kubectl run programs.
+    """
+    settings = dict(line.partition(" ")[::2] for line in _ssh(destination, "-G").splitlines())
+    asked = ("sh", "-c", _AS_ROOT, "sh", "meshd", "kubeconfig", "--run-dir", str(run_dir))
+    text = _ssh(destination, "-T", shlex.join(asked))
+    text = text[max(text.find("apiVersion:"), 0) :]  # A shell's profile may have greeted.
+    try:
+        called = kubefile.current_context(text).removeprefix(kubefile.PREFIX)
+        name = kubefile.context_name("cluster", called[:200])
+        access = kubefile.read_access(text, name=name, server=api_url(settings["hostname"]))
+    except (kubefile.Unreadable, KeyError, RecursionError) as error:
+        what = cell(f"the answer of {destination} is not a kubeconfig: {error}")
+        raise MeshdError("MESH-7057", what) from None
+    if {"proxyjump", "proxycommand"} & settings.keys():
+        _hint(f"SSH uses a proxy, but kubectl will connect to {access.server} directly")
+    return replace(access, tls_name=TLS_NAME)
+
+
+def _ssh(destination: str, option: str, *command: str) -> str:
+    """Return what ssh prints. Its questions and complaints go to the terminal."""
+    words = ["ssh", option, "-oForwardAgent=no", "--", destination, *command]
+    try:
+        with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as ssh:
+            assert ssh.stdout is not None
+            answer = ssh.stdout.read(_ANSWER_MAX_BYTES)
+            if len(answer) == _ANSWER_MAX_BYTES:
+                ssh.kill()
+                raise MeshdError("MESH-7057", f"the answer of {destination} is far too long")
+    except OSError as error:
+        raise MeshdError("MESH-7057", f"ssh cannot be started: {error.strerror}") from None
+    if ssh.returncode == 255:  # Its own; any other is that of the command.
+        fix = f"try `ssh {destination}` alone"
+        raise MeshdError("MESH-7057", f"{destination} cannot be reached through SSH", fix=fix)
+    if ssh.returncode != 0:
+        kind = NotPermitted if ssh.returncode == NotPermitted.exit_code else MeshdError
+        raise kind("MESH-7057", f"{destination} gave no kubeconfig: its reason is above")
+    return answer.decode(errors="replace")
 
 
 def _refuse_provisional(status: Json) -> None:
@@ -202,9 +266,37 @@ def _servers(status: Json) -> tuple[str, list[str]]:
             raise MeshdError("MESH-7054", "this node does not know any server's address")
         _hint(f"no server answers now: {urls[0]} is written, see `meshd status`")
         endpoint = urls[0]
+    elif each_server := _each_server(status):
+        endpoint = each_server[0][1] if each_server[0][1] in urls else endpoint
     elif problem := status["vip"].get("problem"):
         _hint(f"the virtual address {status['vip']['address']} {problem}: {endpoint} is written")
     return str(endpoint), [url for url in urls if url != endpoint]
+
+
+def _each_server(status: Json) -> tuple[tuple[str, str], ...]:
+    """Return names and URLs of the servers, if there are several and no virtual address.
+
+    Those that answer come first, and among them the nearest.
+    """
+    seats = [
+        node
+        for node in status["nodes"]
+        if node["role"] == "control-plane" and node.get("node_ip")
+        if not (node.get("removed") or node.get("replaced_by"))
+    ]
+    if status["vip"]["address"] is not None or len(seats) < 2:
+        return ()
+
+    def distance(node: Json) -> tuple[bool, bool, float, str]:
+        rtt_ms = float("inf") if node["rtt_ms"] is None else node["rtt_ms"]
+        is_silent = node["node_ip"] not in status["cluster"]["servers"]
+        return is_silent, node["path"] != "self", rtt_ms, node["name"]
+
+    names = [node["name"] for node in seats]
+    return tuple(
+        (node["name" if names.count(node["name"]) == 1 else "node_ip"], api_url(node["node_ip"]))
+        for node in sorted(seats, key=distance)
+    )
 
 
 def soon_over(environment: Mapping[str, str], today: date) -> Iterator[tuple[Path, str, date]]:
@@ -269,6 +361,8 @@ def _write(path: Path, access: kubefile.Access, others: list[str], *, force: boo
 
 def _tell(path: Path, access: kubefile.Access, kept: str) -> None:
     _hint(f"{path} has the context {access.name}, server {access.server}{kept}")
+    if contexts := [f"{access.name}{kubefile.AT}{name}" for name, _ in access.each_server]:
+        _hint(cell(f"if that server is lost, use another context: {', '.join(contexts)}"))
     if day := kubefile.last_day(access.certificate):
         _hint(f"it expires on {day}: run the same command again before that")
 

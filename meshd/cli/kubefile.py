@@ -21,6 +21,9 @@ LISTS = ("clusters", "contexts", "users")
 PREFIX = "meshd-"
 """Begins the names of cluster, context and user."""
 
+AT = "@"
+"""Stands between that name and a server's. No cluster's own name has it."""
+
 _LIST = "tag:yaml.org,2002:seq"
 _NULL = "tag:yaml.org,2002:null"
 
@@ -42,6 +45,8 @@ class Access:
     authority: str  # Base64 of PEM, and so the next two.
     certificate: str
     key: str
+    tls_name: str | None = None  # What the certificate is checked for, if not the server's host.
+    each_server: tuple[tuple[str, str], ...] = ()  # Names and URLs: each gets a context, too.
 
     def __repr__(self) -> str:
         return f"Access({self.name}, {self.server})"
@@ -63,7 +68,7 @@ def as_known(text: str, access: Access) -> Access:
     for entry in _entries(root, "clusters").value if root is not None else ():
         name = _scalar(entry, "name") or ""
         if name.startswith(PREFIX) and _has_authority(entry, access.authority):
-            return replace(access, name=name)
+            return replace(access, name=name.partition(AT)[0])
     return access
 
 
@@ -101,8 +106,9 @@ def fresh(access: Access, others: Sequence[str] = ()) -> str:
     content = {"apiVersion": "v1", "kind": "Config", "preferences": {}}
     root = _made(content)
     assert isinstance(root, MappingNode)
-    for kind, body in _bodies(access).items():
-        _put(root, kind, SequenceNode(_LIST, [_named(access.name, kind, body)]))
+    for kind, bodies in _bodies(access).items():
+        entries = [_named(name, kind, body) for name, body in bodies.items()]
+        _put(root, kind, SequenceNode(_LIST, entries))
     _put(root, "current-context", _made(access.name))
     comment = f"# Other servers of this cluster: {' '.join(others)}\n" if others else ""
     if day := last_day(access.certificate):
@@ -151,20 +157,18 @@ def merged(text: str, access: Access, *, force: bool, set_current: bool) -> str:
     if root is None:
         return fresh(access)
     lists = {kind: _entries(root, kind) for kind in LISTS}
+    wanted = _bodies(access)
     if not force:
-        _refuse_others(lists, access)
-    for kind, body in _bodies(access).items():
-        held = _find(lists[kind], access.name)
-        if held is None:
-            lists[kind].value.append(_named(access.name, kind, body))
-        elif kind == "contexts":
-            _keep_rest(held, body)
-        else:
-            _put(held, kind.removesuffix("s"), _made(body))
-    if set_current or not _scalar(root, "current-context"):
+        for name in wanted["clusters"]:
+            _refuse_others(lists, replace(access, name=name))
+    former = _of_servers(lists["clusters"], access) - wanted["clusters"].keys()
+    gone = former - _in_use(lists["contexts"]) if access.each_server else set()
+    for kind, bodies in wanted.items():
+        _renew(lists[kind], kind, bodies, gone=set() if kind == "users" else gone)
+    if set_current or _scalar(root, "current-context") in {None, "", *gone}:
         _put(root, "current-context", _made(access.name))
-    written = _written(root)
-    if _rest(_parse(written), access.name) != _rest(_parse(text), access.name):
+    written, ours = _written(root), {*wanted["clusters"], *gone}
+    if _rest(_parse(written), ours) != _rest(_parse(text), ours):
         raise Unreadable("it holds something that cannot be written again as it is")
     return written
 
@@ -180,7 +184,8 @@ def is_only(text: str, access: Access) -> bool:
         return True
     lists = {kind: _entries(root, kind) for kind in LISTS}
     names = {_scalar(entry, "name") for entries in lists.values() for entry in entries.value}
-    return not names or (names == {access.name} and _is_same_cluster(lists["clusters"], access))
+    others = names - _of_servers(lists["clusters"], access)
+    return not names or (others == {access.name} and _is_same_cluster(lists["clusters"], access))
 
 
 def current_context(text: str) -> str:
@@ -224,21 +229,51 @@ def _entries(root: MappingNode, kind: str) -> SequenceNode:
     return found
 
 
-def _bodies(access: Access) -> dict[str, dict[str, str]]:
+def _bodies(access: Access) -> dict[str, dict[str, dict[str, str]]]:
+    """Return our entries of each list, by name."""
+    urls = {access.name: access.server}
+    urls |= {f"{access.name}{AT}{server}": url for server, url in access.each_server}
+    tls = {"tls-server-name": access.tls_name} if access.tls_name else {}
+    user = {"client-certificate-data": access.certificate, "client-key-data": access.key}
     return {
         "clusters": {
-            "certificate-authority-data": access.authority,
-            "server": access.server,
+            name: {"certificate-authority-data": access.authority, "server": url, **tls}
+            for name, url in urls.items()
         },
-        "contexts": {"cluster": access.name, "user": access.name},
-        "users": {
-            "client-certificate-data": access.certificate,
-            "client-key-data": access.key,
-        },
+        "contexts": {name: {"cluster": name, "user": access.name} for name in urls},
+        "users": {access.name: user},
     }
 
 
-def _rest(root: MappingNode | None, name: str) -> dict[str, object]:
+def _of_servers(clusters: SequenceNode, access: Access) -> set[str]:
+    """Return the names of the entries that are for one server of this cluster."""
+    names = (
+        _scalar(one, "name") for one in clusters.value if _has_authority(one, access.authority)
+    )
+    return {name for name in names if name and name.startswith(access.name + AT)}
+
+
+def _in_use(contexts: SequenceNode) -> set[str | None]:
+    """Return the clusters to which a context of another name leads."""
+    pairs = ((_scalar(_get(one, "context"), "cluster"), one) for one in contexts.value)
+    return {cluster for cluster, one in pairs if cluster != _scalar(one, "name")}
+
+
+def _renew(
+    entries: SequenceNode, kind: str, bodies: dict[str, dict[str, str]], *, gone: set[str]
+) -> None:
+    entries.value[:] = [one for one in entries.value if _scalar(one, "name") not in gone]
+    for name, body in bodies.items():
+        held = _find(entries, name)
+        if held is None:
+            entries.value.append(_named(name, kind, body))
+        elif kind == "contexts":
+            _keep_rest(held, body)
+        else:
+            _put(held, kind.removesuffix("s"), _made(body))
+
+
+def _rest(root: MappingNode | None, ours: set[str]) -> dict[str, object]:
     """Return all that is not ours, to be compared: tags and values, whatever the writing."""
     assert root is not None
     rest: dict[str, object] = {
@@ -248,7 +283,7 @@ def _rest(root: MappingNode | None, name: str) -> dict[str, object]:
     }
     for kind in LISTS:
         entries = _entries(root, kind).value
-        rest[kind] = [_compared(entry) for entry in entries if _scalar(entry, "name") != name]
+        rest[kind] = [_compared(entry) for entry in entries if _scalar(entry, "name") not in ours]
     return rest
 
 
