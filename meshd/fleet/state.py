@@ -29,6 +29,7 @@ State = Literal["well", "wait", "silent", "bad"]
 """It runs; it needs nobody now; it is not heard; it needs somebody."""
 
 MINUTE_MS, HOUR_MS, DAY_MS = 60_000, 3_600_000, 86_400_000
+YEAR_MS = 365 * DAY_MS
 
 EVERY_S = 60
 OTHERS_EVERY_S = 1800
@@ -299,8 +300,8 @@ class Fleet:
         shop.title, shop.detail = map(one_line, (picture.headline.title, picture.headline.detail))
         shop.next = None
         if picture.next is not None:
-            at_ms = picture.next.at_ms and picture.next.at_ms - picture.at_ms + now_ms
-            shop.next = Next(text=one_line(picture.next.text), at_ms=at_ms and max(at_ms, now_ms))
+            at_ms = _by_this_clock(picture.next.at_ms, report, now_ms)
+            shop.next = Next(text=one_line(picture.next.text), at_ms=at_ms)
         if _count(shop, report, now_ms) or abs(now_ms - shop.saved_ms) > SAVED_EVERY_MS:
             shop.saved_ms, self._unsaved[shop.id] = now_ms, shop
         if is_first or shop.state != picture.headline.tone:
@@ -329,12 +330,22 @@ def _name_of(report: Report) -> str:
     return one_line(report.name, NAME_MAX) or "A shop without a name"
 
 
+def _by_this_clock(at_ms: int | None, report: Report, now_ms: int) -> int | None:
+    """Return a time of a shop's clock, which may be wrong; at most a year away."""
+    if at_ms is None:
+        return None
+    return max(0, now_ms + min(max(at_ms - report.picture.at_ms, -YEAR_MS), YEAR_MS))
+
+
 def _note(shop: ShopState, report: Report, now_ms: int) -> None:
     """Keep what each machine knows of itself alone: its backups, and its certificates."""
     picture = report.picture
-    backup_ms = report.backup_ms and min(report.backup_ms - picture.at_ms, 0) + now_ms
+    backup_ms = _by_this_clock(
+        report.backup_ms and min(report.backup_ms, picture.at_ms), report, now_ms
+    )
+    end_ms = report.certificate_end_ms and min(report.certificate_end_ms, now_ms + 100 * YEAR_MS)
     shop.said.pop(picture.by, None)
-    shop.said[picture.by] = Said(report.number, now_ms, backup_ms, report.certificate_end_ms)
+    shop.said[picture.by] = Said(report.number, now_ms, backup_ms, end_ms)
     if len(shop.said) > MACHINES_MAX:
         del shop.said[next(iter(shop.said))]
     recent = [one for one in shop.said.values() if now_ms - one.at_ms < 3 * HOUR_MS]

@@ -9,7 +9,7 @@ import pytest
 
 from meshd.fleet.shops import Shop, slug_of
 from meshd.fleet.state import HOUR_MS, MINUTE_MS, NEW_PER_HOUR_MAX, Fleet, ShopState
-from meshd.report import Answer, Refused, Report, Sender, Signer, pack, sender_of
+from meshd.report import Answer, Next, Refused, Report, Sender, Signer, pack, sender_of
 from simulations.shops import Invented
 
 HOST, JOIN = "fleet.example.com", "the-part-after-the-sign"
@@ -135,6 +135,26 @@ def test_an_old_report_is_no_news_and_the_answer_says_where_to_go_on(room: Room)
     assert room.leeds.next is not None
     assert room.leeds.next.at_ms == room.now + 460_000  # By the server's clock.
     assert room.leeds.backup_ms == room.now - 5 * HOUR_MS
+
+
+@pytest.mark.parametrize(("at_ms", "other_ms"), [(0, 2**53 - 1), (2**53 - 1, 1)])
+def test_no_time_in_a_report_keeps_the_server_from_starting(
+    room: Room, at_ms: int, other_ms: int
+) -> None:
+    report = LEEDS.report(room.now + 1)
+    picture = msgspec.structs.replace(
+        report.picture, at_ms=at_ms, next=Next(text="", at_ms=other_ms)
+    )
+    times = {"backup_ms": other_ms, "certificate_end_ms": other_ms}
+    room.takes(
+        LEEDS.signer(host=HOST, join=JOIN),
+        msgspec.structs.replace(report, picture=picture, **times),
+    )
+    room.restart()
+    shop = room.leeds
+    assert all(
+        0 < one < 10**13 for one in (shop.next.at_ms, shop.backup_ms, shop.certificate_end_ms)
+    )
 
 
 def test_a_version_counts_from_when_it_was_first_reported(room: Room) -> None:
