@@ -11,7 +11,8 @@ export function allShops(view, { now, sought, found, seek }) {
   const total = sum(counts);
   const unwell = (counts.bad ?? 0) + (counts.silent ?? 0) + (counts.wait ?? 0);
   return {
-    tone: view.headline.tone, title: view.headline.title,
+    // What was not heard since the start is not shown as good news.
+    tone: view.awaited && view.headline.tone === "well" ? "none" : view.headline.tone, title: view.headline.title,
     header: [h("span", {}, h("b", {}, counted(total, "shop")), ` at ${hour.format(view.at_ms)}`),
       h("input", { type: "search", placeholder: "Find a shop", "aria-label": "Find a shop", value: sought, oninput: (event) => seek(event.target.value) })],
     notices: [

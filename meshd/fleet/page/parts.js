@@ -1,7 +1,7 @@
 // What both views say in the same way: times, states, and links to shops.
 import { h } from "../../page/dom.js";
 
-export const DAY = 86_400_000;
+const LINES = 15; // Of what happened.
 const format = (options) => new Intl.DateTimeFormat("en-GB", options);
 export const hour = format({ timeStyle: "short" });
 export const day = format({ day: "numeric", month: "short" });
@@ -44,7 +44,21 @@ export const headline = (title, ...rest) =>
 
 /** List changes, the newest first; those of all shops have the shop's name. */
 export const happened = (changes, now) => h("section", { key: "past" }, h("h2", {}, "What happened"),
-  changes.length ? h("ol", { class: "past" }, changes.map(({ at_ms: at, state, text, slug, name }) => h("li", {},
+  changes.length ? h("ol", { class: "past" }, episodes(changes).slice(0, LINES).map(({ at_ms: at, state, text, slug, name, over }) => h("li", {},
     h("time", { title: moment(at, now) }, (isToday(at, now) ? hour : day).format(at)), mark(state),
-    h("span", {}, slug && [shopLink(slug, name), h("br")], text || "It fell silent."))))
+    h("span", {}, slug && [shopLink(slug, name), h("br")], text || "It fell silent.",
+      over && h("small", {}, `It ran again after ${lasted(over - at)}.`)))))
     : h("p", { class: "soft" }, "Nothing yet."));
+
+/** Put a fault and its end into one line. */
+function episodes(changes) {
+  const [lines, last] = [[], new Map()];
+  for (const change of [...changes].reverse()) {
+    const before = last.get(change.slug);
+    const line = { ...change };
+    if (change.state === "well" && before && before.state !== "well") before.over = change.at_ms;
+    else lines.unshift(line);
+    last.set(change.slug, line);
+  }
+  return lines;
+}

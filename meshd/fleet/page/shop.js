@@ -1,7 +1,7 @@
 // One shop: its own map as it last reported it, how to get there, and its last 30 days.
 import { h } from "../../page/dom.js";
 import { called, map } from "../../page/map.js";
-import { DAY, STATES, call, capital, countdown, counted, day, fullDay, happened, headline, lasted, moment } from "./parts.js";
+import { STATES, call, capital, countdown, counted, day, fullDay, happened, headline, lasted, moment } from "./parts.js";
 
 const DAYS = 30;
 const WORST_FIRST = ["bad", "silent", "wait", "well"];
@@ -23,7 +23,7 @@ export function oneShop(shop, { now, chosen }) {
       ids.length > 0 && map({ picture, latest: picture, chosen: id, sought: "", placed: new Map(), now: picture.at_ms }),
       picture && days(shop.changes, now),
     ],
-    aside: [id && machine(picture.nodes[id]), troubles(shop), ways(shop), facts(shop, now), picture && happened(shop.changes.slice(0, 50), now)],
+    aside: [id && machine(picture.nodes[id]), troubles(shop), ways(shop), facts(shop, now), picture && happened(shop.changes, now)],
   };
 }
 
@@ -83,11 +83,12 @@ async function copy(text, button) {
   setTimeout(() => delete button.dataset.done, 2000);
 }
 
-const facts = (shop, now) => h("section", { key: "facts" }, h("h2", {}, "The shop"), table([
+const facts = (shop, now) => h("section", { key: "facts" },
+  h("h2", {}, ["silent", "closed"].includes(shop.state) ? "When it was last heard" : "The shop"), table([
   ["Machines", shop.machines && `${shop.machines}${shop.replace.length ? `; off: ${shop.replace.join(", ")}` : ""}`],
   ["Servers", shop.servers && `${shop.servers_ready} of ${shop.servers} ready`],
   ["k3s", shop.k3s], ["meshd", shop.meshd],
   ["Last backup", shop.backup_ms && `${lasted(now - shop.backup_ms)} ago`],
-  ["Certificates", shop.certificate_end_ms && shop.certificate_end_ms < now + 36_500 * DAY && `until ${fullDay.format(shop.certificate_end_ms)}`],
+  ["Certificates", shop.certificate_end_ms && `until ${fullDay.format(shop.certificate_end_ms)}`],
   ["Region", shop.region], ["Ring", shop.ring], ["Phone", shop.phone],
 ]));
