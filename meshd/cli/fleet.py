@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 import click
 
 from meshd.cli.fleet_init import init
+from meshd.cli.fleet_tell import telling_options
 from meshd.cli.options import ask_first, duration, yes_option
 from meshd.errors import MeshdError
 
@@ -85,8 +86,11 @@ def _every(text: str) -> int:
     "--every", "every_s", metavar="DURATION", type=_every, default="1m", show_default=True,
     help="How often each shop reports. After five times as long it is silent.",
 )  # fmt: skip
+@telling_options
 @folder_option
-def serve(listen: tuple[str, int], **given: object) -> None:
+def serve(
+    listen: tuple[str, int], tell: Path | None, silence_s: float, alive: str | None, **given: object
+) -> None:
     """Take the reports of all shops, and show them on one page.
 
     It prints the line for the shops' files, and a link for people. Both are secrets, so outside
@@ -94,16 +98,20 @@ def serve(listen: tuple[str, int], **given: object) -> None:
     """
     import trio
 
+    from meshd.fleet.messages import Telling
     from meshd.fleet.serve import Options, opened, run_until_signal
     from meshd.host.clock import read_instant
     from meshd.observe import open_log
 
     if given["key"] and not given["certificate"]:
         raise click.UsageError("--key needs --certificate")
-    with opened(Options(host=listen[0], port=listen[1], **given)) as server:  # type: ignore[arg-type]  # click has checked them.
+    telling = Telling(tell=tell, silence_s=silence_s, alive=alive)
+    telling.check()
+    options = Options(host=listen[0], port=listen[1], telling=telling, **given)  # type: ignore[arg-type]  # click has checked them.
+    with opened(options) as server:
         access = server.served.access
         log, daemon_log = open_log("info", os.environ, clock=read_instant)
-        daemon_log.hide(access.join, access.secret)
+        daemon_log.hide(access.join, access.secret, *filter(None, [alive]))
         if sys.stdout.isatty():
             click.echo(f"For the shops, below p2p.meshd:\n  report_to: {access.report_to}")
             click.echo(f"For people:\n  {access.link}")

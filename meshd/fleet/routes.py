@@ -22,6 +22,7 @@ from starlette.routing import Route
 from meshd.errors import MeshdError
 from meshd.fleet import views
 from meshd.fleet.access import PASS_VALID_MS, Access
+from meshd.fleet.metrics import CONTENT_TYPE, metrics_text
 from meshd.fleet.page import document
 from meshd.fleet.state import Change, Fleet
 from meshd.fleet.store import CHANGES_PER_SHOP_MAX, Store
@@ -53,6 +54,7 @@ def build_app(served: Served) -> Starlette:
     """Return the application."""
     inside: dict[str, Answering] = {
         "/v1/shops": _shops,
+        "/metrics": _metrics,
         "/page/all": _overview,
         "/page/found": _found,
         "/page/shop": _shop,
@@ -134,6 +136,10 @@ async def _inside(answering: Answering, served: Served, request: Request) -> Res
 async def _shops(served: Served, request: Request) -> Response:
     ring = request.query_params.get("ring")
     return _json(request, views.shops_of(served.fleet, read_moment().wall_ms, ring))
+
+
+async def _metrics(served: Served, request: Request) -> Response:
+    return _answer(request, metrics_text(served.fleet, read_moment().wall_ms), CONTENT_TYPE)
 
 
 async def _overview(served: Served, request: Request) -> Response:

@@ -15,7 +15,7 @@ import socket
 import ssl
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
@@ -26,6 +26,7 @@ from structlog.typing import FilteringBoundLogger
 
 from meshd.errors import MeshdError, in_words
 from meshd.fleet.access import read_access, settle_access
+from meshd.fleet.messages import Telling, keep_told
 from meshd.fleet.routes import Served, build_app
 from meshd.fleet.shops import LIST_SIZE_MAX_BYTES, ShopList, read_shops
 from meshd.fleet.state import EVERY_S, Fleet
@@ -54,6 +55,7 @@ class Options:
     certificate: Path | None = None
     key: Path | None = None  # None: it is in the certificate's file.
     every_s: int = EVERY_S
+    telling: Telling = field(default_factory=Telling)
 
 
 class Server:
@@ -89,6 +91,10 @@ class Server:
                 nursery.start_soon(self._answer)
                 nursery.start_soon(self._watch_shops)
                 nursery.start_soon(self._keep_files, log)
+                served, telling = self.served, self._options.telling
+                await keep_told(
+                    served.fleet, served.store, telling, page_url=served.access.url, log=log
+                )
         finally:
             fleet = self.served.fleet
             with self._noticing(log, "MESH-9002"):

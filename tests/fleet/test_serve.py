@@ -29,7 +29,13 @@ from tests.patience import PATIENCE_S
 
 LEEDS, YORK = Invented("Leeds, Briggate"), Invented("York")
 NOW = 1_800_000_000_000
-INSIDE = ("v1/shops", "page/all", "page/found?name=leeds", "page/shop?shop=leeds-briggate")
+INSIDE = (
+    "v1/shops",
+    "page/all",
+    "page/found?name=leeds",
+    "page/shop?shop=leeds-briggate",
+    "metrics",
+)
 
 
 @pytest.fixture(autouse=True)
@@ -156,7 +162,7 @@ async def test_only_the_link_lets_anybody_read(tmp_path: Path) -> None:
         entered = await it.web.post("enter", headers={"Authorization": f"Bearer {access.secret}"})
         assert "HttpOnly; SameSite=Strict" in entered.headers["set-cookie"]
         for path in INSIDE:
-            assert "Leeds" in (await it.web.get(path)).text
+            assert "leeds" in (await it.web.get(path)).text
         with closing(Store(tmp_path)) as beside:
             renew(beside, "secret")
         await until(lambda: it.server.served.access != access)

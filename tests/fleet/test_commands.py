@@ -1,0 +1,71 @@
+"""`meshd fleet serve`, `link` and `forget`, as a person types them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from pathlib import Path
+
+import httpx
+import pytest
+
+from meshd.cli import main
+from meshd.fleet.store import Store
+from meshd.report import pack
+from simulations.shops import Invented
+from tests.fleet.served import program
+from tests.patience import PATIENCE_S
+
+LEEDS = Invented("Leeds, Briggate")
+
+
+def test_a_server_is_started_used_and_ended(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
+) -> None:
+    def typed(*words: str) -> tuple[int, str]:
+        capfd.readouterr()
+        return main(["fleet", *words]), "".join(capfd.readouterr()).strip()
+
+    monkeypatch.setenv("MESHD_FLEET_DIR", str(tmp_path))
+    assert "MESH-9001" in typed("link")[1]
+    assert list(tmp_path.iterdir()) == []
+    with program(tmp_path) as (server, access):
+        body = pack(LEEDS.report(1))
+        headers = LEEDS.signer(host=access.host, join=access.join).headers(body)
+        with httpx.Client(trust_env=False, timeout=PATIENCE_S) as web:
+            assert web.post(f"{access.url}v1/report", content=body, headers=headers).is_success
+        server.terminate()
+        assert server.wait() == 0
+        logged = server.stdout.read().decode() + capfd.readouterr().err
+    assert "listening" in logged
+    assert not [one for one in (access.secret, access.join) if one in logged]
+
+    assert typed("link") == (0, access.link)
+    assert typed("link", "--new")[1] == typed("link")[1] != access.link
+    assert typed("link", "--shops") == (0, access.report_to)
+    assert typed("link", "--shops", "--new")[1] != access.report_to
+    assert "did you mean leeds-briggate?" in typed("forget", "leeds-brigate")[1]
+    assert typed("forget", "Leeds, Briggate") == (0, "leeds-briggate is forgotten")
+    with closing(Store(tmp_path)) as store:
+        assert (store.shops(), store.changes(limit=1)) == ([], [])
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "--report-to http://fleet.example.com",
+        "--report-to fleet.example.com",
+        "--report-to https://fleet.example.com/#hunter2",
+        "--listen 7960",
+        "--listen 127.0.0.1:99999",
+        "--every 5s",
+        "--key key.pem",
+    ],
+)
+def test_a_wrong_option_is_refused_before_anything_is_made(
+    words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["fleet", "serve", "--dir", str(tmp_path / "new"), *words.split()]) == 2
+    said = capsys.readouterr().err
+    assert words.split(maxsplit=1)[0] in said
+    assert "hunter2" not in said
+    assert list(tmp_path.iterdir()) == []
