@@ -197,9 +197,9 @@ _EXAMPLES = {
         meshd fleet forget leeds-briggate-2 --yes --dir /var/lib/meshd-fleet
     """,
     "meshd fleet init": """
-        meshd fleet init shops.csv --dry-run        # shows how the list is read
-        meshd fleet init shops.csv --report-to 'https://fleet.example.com/#…' --vip 10.0.0.50
-        meshd fleet init shops.csv --report-to none --vip none --into files
+        meshd fleet init shops.csv --dry-run        # how the list is read
+        meshd fleet init shops.csv --report-to none --vip 10.0.0.50
+        meshd fleet init shops.csv                  # later: files for the new shops only
     """,
     "meshd fleet link": """
         meshd fleet link
@@ -210,6 +210,16 @@ _EXAMPLES = {
         meshd fleet serve                           # to try it on this machine
         meshd fleet serve --report-to https://fleet.example.com --shops shops.csv
         meshd fleet serve --listen 0.0.0.0:443 --certificate chain.pem --key key.pem
+    """,
+    "meshd fleet tell": """
+        meshd fleet tell tell.txt                   # a test message to each address in it
+        meshd fleet serve --tell tell.txt
+        meshd fleet serve --tell tell.txt --silence 14h     # for shops that are off at night
+    """,
+    "meshd fleet wait": """
+        meshd fleet wait --ring early --k3s v1.34.2+k3s1 --for 3d
+        meshd fleet wait --ring early --meshd 0.4.0 --for 3d --timeout 0    # looks once
+        meshd fleet wait --ring early --for 1d --except york --link-file link.txt
     """,
     "meshd k3s-gate": """
         meshd k3s-gate --unit k3s

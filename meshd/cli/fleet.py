@@ -12,8 +12,9 @@ from urllib.parse import urlsplit
 
 import click
 
+from meshd.cli import fleet_tell
 from meshd.cli.fleet_init import init
-from meshd.cli.fleet_tell import telling_options
+from meshd.cli.fleet_wait import wait
 from meshd.cli.options import ask_first, duration, yes_option
 from meshd.errors import MeshdError
 
@@ -86,7 +87,7 @@ def _every(text: str) -> int:
     "--every", "every_s", metavar="DURATION", type=_every, default="1m", show_default=True,
     help="How often each shop reports. After five times as long it is silent.",
 )  # fmt: skip
-@telling_options
+@fleet_tell.telling_options
 @folder_option
 def serve(
     listen: tuple[str, int], tell: Path | None, silence_s: float, alive: str | None, **given: object
@@ -172,3 +173,5 @@ def forget(shop: str, folder: Path, *, yes: bool) -> None:
 
 
 fleet.add_command(init)
+fleet.add_command(fleet_tell.tell)
+fleet.add_command(wait)
