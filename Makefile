@@ -31,6 +31,7 @@ lab-long:
 	@scripts/setup package
 	@scripts/setup page
 	@scripts/setup firewalls
+	@scripts/setup homes
 	$(PYTEST) -m "lab or lab_long" --timeout 3600
 
 CYCLES ?= 100
