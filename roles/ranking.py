@@ -416,6 +416,7 @@ class Nomination:
         self.here: tuple[Candidate, ...] = ()  # The voters that are here, sorted by id.
         self._settled_from: Instant | None = None
         self._enough_from: Instant | None = None
+        self._minds_sites = False  # Links that are still to be published may change the plan.
         self._place: int | None = None  # This node's rank among those that may hold a seat.
         self.plan: ClusterPlan | Wait = Wait("a machine that can be a server")
         """What this node would propose, cluster id left at zero, or what it lacks."""
@@ -424,12 +425,6 @@ class Nomination:
     def enough(self) -> bool:
         """Whether a quorum of voters is here."""
         return len(self.here) >= self._quorum
-
-    @property
-    def _minds_sites(self) -> bool:
-        """Whether links that are still to be published may change the plan."""
-        several = self._bounds.control_plane > 1
-        return several and any(c.location.site or c.location.is_guess for c in self.here)
 
     def update(
         self,
@@ -453,6 +448,8 @@ class Nomination:
             self._enough_from = None
         elif self._enough_from is None:
             self._enough_from = now
+        elsewhere = [c for c in self.here if c.location.site or c.location.is_guess]
+        self._minds_sites = self._bounds.control_plane > 1 and bool(elsewhere)
         exhausted = frozenset(c.node for c in self.here if c.ca_hash in spent)
         ranking = rank(
             self.here,

@@ -24,7 +24,7 @@ from meshd.node.repair import (
 )
 from meshd.node.resets import propose_reset, reset_text
 from meshd.node.seals import sealed_key
-from meshd.node.sites import at_site, site_name, sites_of
+from meshd.node.sites import at_site, heirs_of, site_name, sites_of
 from meshd.node.waiting import (
     NodePhase,
     Probe,
@@ -66,6 +66,7 @@ __all__ = [
     "current_links",
     "enrol",
     "heard_servers",
+    "heirs_of",
     "kept_out",
     "links_of",
     "marks_of",

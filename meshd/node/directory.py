@@ -190,6 +190,7 @@ class Directory:
         self._present: tuple[object, frozenset[NodeId]] = None, frozenset()  # And what it rests on.
         self.behind: frozenset[NodeId] = frozenset()  # Neighbours whose registers are to come.
         self.relays_exist = False  # Some node relays connections, or did.
+        self.lans_exist = False  # Some link is said to stay on a LAN, or was.
         self.links_version = 0  # Grows whenever a link came, went or took another way.
         self.is_new = False  # This is the first life of this node: its disk held nothing of it.
         self.is_early = True  # This node just started: nodes not heard yet may still be alive.

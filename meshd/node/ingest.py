@@ -95,6 +95,7 @@ class EntriesRead:
         match event:
             case Connected():
                 self.directory.links_version += 1
+                self.directory.lans_exist |= event.lan
                 notes += connected(self.directory, known, event)
                 self.directory.behind |= {known.node}
             case Disconnected(_, reason):
@@ -230,7 +231,8 @@ class EntriesRead:
             case "ports":
                 self.directory[author].ports = sound(_PORTS.decode(value))
             case "links":
-                self.directory[author].neighbours = sound(_LINKS.decode(value))
+                links = self.directory[author].neighbours = sound(_LINKS.decode(value))
+                self.directory.lans_exist |= True in {link.lan for link in links}
                 self.directory.links_version += 1
                 self.people_changed = True
             case "excludes":

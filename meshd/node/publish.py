@@ -46,6 +46,7 @@ SPACING_PER_NODE_S = 1.0
 register that says nothing about presence waits longer, and all together write one a second."""
 
 _RTT_CLASSES_MS = (1, 2, 5, 10, 20, 50, 100, 200, 500, 1000, 2000, 5000, 10_000)
+_LONG_MS = (SLOW_MS, FAR_MS)
 
 
 class _Register:
@@ -134,13 +135,11 @@ class OwnRegisters:
 def _gist(directory: Directory, links: Sequence[LinkRecord]) -> set[tuple[object, ...]]:
     """Return what others act on: of round trips, only whether one to another site is long."""
     home = directory[directory.me].location.site
-
-    def length(link: LinkRecord) -> int:
-        known = directory.find(link.peer)
-        is_elsewhere = known is not None and known.location.site != home
-        return bisect_left((SLOW_MS, FAR_MS), link.rtt_class_ms) if is_elsewhere else 0
-
-    return {(link.peer, link.path, link.lan, length(link)) for link in links}
+    away = {known.node for known in directory if known.location.site != home} if home else set()
+    return {
+        (one.peer, one.path, one.lan, one.peer in away and bisect_left(_LONG_MS, one.rtt_class_ms))
+        for one in links
+    }
 
 
 def _calm_s(directory: Directory) -> float:

@@ -10,7 +10,7 @@ while one of them is silent. Codes: MESH-4057 and 4058.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from functools import lru_cache
+from functools import lru_cache, partial
 from ipaddress import ip_network
 
 from ledger import NodeId
@@ -72,13 +72,13 @@ class SiteFinder:
     def follow(self, present: frozenset[NodeId]) -> None:
         """Take in the current links; nothing is done while they are unchanged."""
         directory = self._directory
+        mine = directory[directory.me].facts
+        is_meant = mine is not None and (mine.overlay is not None or SPREAD in mine.settings)
+        if not (is_meant or directory.lans_exist):
+            return  # Each has a subnet to itself, as in some clouds: routers say nothing there.
         if self._rests_on == (rests_on := (directory.links, directory.links_version, present)):
             return
         self._rests_on = rests_on
-        mine = directory[directory.me].facts
-        is_meant = mine is not None and (mine.overlay is not None or SPREAD in mine.settings)
-        if not (is_meant or self._on_lan or _says_lan(directory)):
-            return  # Each has a subnet to itself, as in some clouds: routers say nothing there.
         links = {
             node: {link.peer: link for link in said if directory.find(link.peer) is not None}
             for node, said in current_links(directory).items()
@@ -131,10 +131,6 @@ def _on_lan(links: Links, present: Collection[NodeId]) -> tuple[dict[Pair, bool]
             elif link.lan or (back is not None and not back.lan):
                 now[_pair(node, peer)] = link.lan
     return now, once
-
-
-def _says_lan(directory: Directory) -> bool:
-    return any(known.lan or any(link.lan for link in known.neighbours) for known in directory)
 
 
 def _guess_heard(directory: Directory, groups: _Groups, present: Collection[NodeId]) -> None:
@@ -243,6 +239,18 @@ def at_site(directory: Directory, site: str) -> list[Known]:
 def site_name(directory: Directory, site: str) -> str:
     """Return what people are told of a site: it has no name but those of its machines."""
     return next((f"the site of {known.name}" for known in at_site(directory, site)), "one site")
+
+
+def heirs_of(
+    directory: Directory, plan: ClusterPlan, gone: Sequence[NodeId], spares: Sequence[NodeId]
+) -> list[NodeId]:
+    """Return which of the spares would take the seats that are `gone`, one after the other."""
+    sites, seats, heirs = sites_of(directory, plan), len(plan.seats), list[NodeId]()
+    staying = [seat.node for seat in plan.seats if seat.node not in gone]
+    for before in gone[: len(spares)]:
+        suits = partial(sites.to_come, staying=[*staying, *heirs], before=before, seats=seats)
+        heirs.append(min((one for one in spares if one not in heirs), key=suits))
+    return heirs
 
 
 def site_health(directory: Directory, plan: ClusterPlan) -> Iterator[Finding]:

@@ -128,6 +128,7 @@ def test_a_record_leaves_out_what_has_its_default_and_is_read_as_it_was() -> Non
 @pytest.mark.parametrize(("site", "rtt_ms", "lan"), [("far", 800.0, False), ("", 1.0, True)])
 def test_what_says_where_a_machine_is_does_not_wait(site: str, rtt_ms: float, *, lan: bool) -> None:
     table = Table()
+    table.directory[ME].location = Location(site=site and "here")
     other = table.directory[OTHER]
     other.connected, other.location = True, Location(site=site)
     table.look(0.0)

@@ -48,6 +48,7 @@ class Homes:
 
     def say(self, who: int, of: int, rtt_class_ms: int = 50) -> None:
         lan = who < of and self.sites[who] == self.sites[of]
+        self.directory.lans_exist |= lan
         self._drop(who, of)
         link = LinkRecord(peer=IDS[of], path="direct", rtt_class_ms=rtt_class_ms, lan=lan)
         self.directory[IDS[who]].neighbours += (link,)
