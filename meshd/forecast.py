@@ -13,11 +13,12 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from ledger import NodeId
-from meshd.node import Node, ready_spares
+from meshd.node import Node, at_site, heirs_of, ready_spares, site_name, sites_of
 from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
 from meshd.times import span
 from roles import Bounds, Candidate, ClusterPlan, Ranking, rank
+from roles.plan import Location
 from roles.ranking import failures_tolerated, rank_spares
 
 
@@ -56,6 +57,17 @@ class MachineForecast(msgspec.Struct, frozen=True, kw_only=True):
     bears: int | None  # How many servers could be lost after this machine; None: not even it.
     unfit: str | None  # Why it could not be a server; None: it could, or is one.
     removed: bool = False  # It was taken out on purpose.
+    site: str | None = None  # Equal for the machines of one LAN; None if all are on one.
+
+
+class SiteForecast(msgspec.Struct, frozen=True, kw_only=True):
+    """One site that has servers, and what its loss would mean."""
+
+    id: str
+    name: str  # After one of its machines: "the site of n1".
+    nodes: tuple[str, ...]  # The names of its machines.
+    servers: int
+    bears: int | None  # How many servers could be lost after this site; None: not even it.
 
 
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
@@ -71,6 +83,7 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     bears: int  # How many more of them could be lost.
     changes: tuple[ForecastLine, ...]
     nodes: tuple[MachineForecast, ...]
+    sites: tuple[SiteForecast, ...] = ()  # Empty if all machines are at one, or without a cluster.
 
 
 def forecast(node: Node, status: Status, supposed: Supposed) -> Forecast:
@@ -100,6 +113,7 @@ def _newcomers(here: Sequence[Candidate], count: int) -> list[Candidate]:
             apart=frozenset(),
             blocked=None,
             clock_is_wrong=False,
+            location=Location(site=best.location.site),
         )
         for number in range(1, count + 1)
     ]
@@ -140,8 +154,12 @@ def _formed(
             changes.append(ForecastLine(subject="missing", text=missing))
     bears = borne(supposed.lose)
     names = " and ".join(node.directory.name(one) for one in unseen if one not in supposed.lose)
+    sites = tuple(_sites(node, members, borne=lambda lost: borne({*supposed.lose, *lost})))
+    if supposed == Supposed():
+        changes += _site_losses(node, plan, sites)
     return Forecast(
         formed=True,
+        sites=sites,
         works=works,
         answer=missing
         or _answer(len(members), len(healthy), bears)
@@ -163,16 +181,53 @@ def _formed(
     )
 
 
+def _sites(
+    node: Node, members: Collection[NodeId], *, borne: Callable[[Collection[NodeId]], int]
+) -> Iterator[SiteForecast]:
+    """Yield the sites of the servers, by name."""
+    directory = node.directory
+    found = {known.location.site for known in directory if known.node in members} - {""}
+    for site in sorted(found, key=lambda one: (site_name(directory, one), one)):
+        there = at_site(directory, site)
+        yield SiteForecast(
+            id=site,
+            name=site_name(directory, site),
+            nodes=tuple(known.name for known in there),
+            servers=sum(known.node in members for known in there),
+            bears=bears if (bears := borne([known.node for known in there])) >= 0 else None,
+        )
+
+
+def _site_losses(
+    node: Node, plan: ClusterPlan, sites: Sequence[SiteForecast]
+) -> Iterator[ForecastLine]:
+    """Yield what the loss of each site that is heard would mean, and what would help."""
+    known = sites_of(node.directory, plan)
+    for site in sites:
+        if site.id in known.heard:
+            then = "stops" if site.bears is None else "keeps working"
+            yield ForecastLine(subject="site", text=f"if {site.name} is lost, the cluster {then}")
+    servers = [seat.node for seat in plan.seats]
+    spares = [one.node for one in ready_spares(node.directory, plan)]
+    is_two = len(sites) == 2 and known.heard >= {site.id for site in sites}
+    if is_two and plan.vip is None and not known.remedies(servers, spares):
+        text = "add a server at a third place"
+        if not known.spread:  # Nothing moves by itself.
+            larger = max(sites, key=lambda site: site.servers).name
+            text += f"; it takes the seat of a server at {larger} once that is removed"
+        yield ForecastLine(subject="advice", text=text)
+
+
 def _repairs(node: Node, status: Status, spares: Ranking) -> Iterator[ForecastLine]:
     """Yield the repairs that happen anyway: which machine replaces a lost server."""
     lost = [one for one in status.nodes if one.state == "failed" and one.role == "control-plane"]
-    missed = [one.name for one in lost if not one.removed and one.replaced_by is None]
+    missed = [one.id for one in lost if not one.removed and one.replaced_by is None]
     repair = status.repair
     if repair is not None and (repair.doing or repair.waiting_for):
         text = f"{repair.by} looks after the servers: {repair.text(status.at_ms)}"
         yield ForecastLine(subject="seats", text=text)
     elif missed:  # Just now: none of the others has noticed.
-        yield _succession(node, status, missed, spares)
+        yield _succession(node, status, missed, spares, lose=())
 
 
 def _members(node: Node, plan: ClusterPlan) -> list[NodeId]:
@@ -209,13 +264,13 @@ def _losses(
 ) -> Iterator[ForecastLine]:
     """Yield what goes with the lost machines, and which machines take it over."""
     lost = {one.name: one for one in status.nodes if one.id in supposed.lose}
-    seats = [name for name, one in lost.items() if one.role == "control-plane"]
+    seats = [one.id for one in lost.values() if one.role == "control-plane"]
     vip, left = status.vip, " or ".join(map(node.directory.name, healthy))
     if vip.holder in lost:
         what = f"moves from {vip.holder} to {left}" if works else "answers nowhere"
         yield ForecastLine(subject="address", text=f"{vip.address} {what}")
     if seats and works:
-        yield _succession(node, status, seats, spares)
+        yield _succession(node, status, seats, spares, lose=supposed.lose)
     if any(one.k3s == "ready" for one in lost.values()):
         names = ", ".join(lost)
         text = f"those on {names} restart elsewhere after a few minutes, without their local data"
@@ -226,13 +281,20 @@ def _losses(
         yield ForecastLine(subject="lost", text=text)
 
 
-def _succession(node: Node, status: Status, gone: Sequence[str], spares: Ranking) -> ForecastLine:
+def _succession(
+    node: Node, status: Status, gone: Sequence[NodeId], spares: Ranking, *, lose: Collection[NodeId]
+) -> ForecastLine:
     """Return which machines replace lost servers, and when."""
-    plan, after_s = node.standing.plan, node.care.patience.repair_after_s
-    ready = {one.node for one in ready_spares(node.directory, plan)} if plan else set()
+    directory, plan, patience = node.directory, node.standing.plan, node.care.patience
+    assert plan is not None
+    heard = {one.location.site for one in directory.here() if one.node not in lose}
+    is_cut_off = heard and any(directory[one].location.site not in heard for one in gone)
+    after_s = patience.site_s if is_cut_off else patience.repair_after_s
+    ready = {one.node for one in ready_spares(directory, plan)}
     known = {one.id for one in status.nodes}
-    able = [one for one in spares.eligible if one.node in ready or one.node not in known]
-    takers, names = [one.shown for one in able][: len(gone)], " and ".join(gone)
+    able = {c.node: c.shown for c in spares.eligible if c.node in ready or c.node not in known}
+    takers = [able[one] for one in heirs_of(directory, plan, gone, [*able])]
+    names = " and ".join(map(directory.name, gone))
     if not takers:
         text = f"no other machine can take the place of {names}"
     elif math.isinf(after_s):
@@ -346,6 +408,7 @@ def _places(
             bears=bears if (bears := borne(one.id)) >= 0 else None,
             unfit=ranking.refused.get(one.id),
             removed=one.removed,
+            site=one.site or None,
         )
     for new in here:
         if new.node not in {one.id for one in known}:

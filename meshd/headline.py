@@ -7,6 +7,7 @@ alone is never sold as the truth.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 import msgspec
 
@@ -42,6 +43,41 @@ def forming(phase: str, first: str | None, *, the: str = "the") -> str | None:
     return _FORMING[phase].format(first=first, the=the) if phase in _FORMING else None
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class SiteSeen:
+    """A site, as status shows its machines."""
+
+    name: str  # After its first machine: "the site of n1".
+    nodes: tuple[PeerStatus, ...]
+    servers: int
+    is_silent: bool
+    is_needed: bool  # Without it the cluster stops.
+
+
+def sites_in(status: Status) -> dict[str, SiteSeen]:
+    """Return the sites by their ids; nothing if all machines are at one."""
+    found: dict[str, list[PeerStatus]] = {}
+    for one in status.nodes:
+        if one.site:
+            found.setdefault(one.site, []).append(one)
+    seats, serving = status.cluster.control_plane_seats or 0, _serving(status)
+    return {
+        site: SiteSeen(
+            name=f"the site of {next((one for one in nodes if one.node_name), nodes[0]).name}",
+            nodes=tuple(nodes),
+            servers=sum(one.role == "control-plane" for one in nodes),
+            is_silent=all(one.state in ("failed", "left") for one in nodes),
+            is_needed=failures_tolerated(seats, sum(one.site != site for one in serving)) < 0,
+        )
+        for site, nodes in found.items()
+    }
+
+
+def _serving(status: Status) -> list[PeerStatus]:
+    heard = (one for one in status.nodes if one.state in ("alive", "suspect"))
+    return [one for one in heard if one.role == "control-plane" and one.k3s == "ready"]
+
+
 def headline_of(status: Status) -> Headline:
     """Return what to say first of this status, and what comes next by itself."""
     headline, repair = _headline_of(status), status.repair
@@ -71,7 +107,9 @@ def _headline_of(status: Status) -> Headline:
         return _bad(
             title, "The other machines no longer let it in. The error below says what to do."
         )
-    if others > 1 and 2 * hears < others:
+    # A large site may be silent while the servers work: then this machine is on the right side.
+    goes_on = any(one.is_silent and not one.is_needed for one in sites_in(status).values())
+    if others > 1 and 2 * hears < others and not goes_on:
         title = f"{status.node.name} hears {hears or 'none'} of {others} other machines."
         return _bad(title, "They are off, or this one is cut off: look at another machine, too.")
     if status.genesis.phase != "formed":
@@ -98,7 +136,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     servers = [one for one in status.nodes if one.role == "control-plane"]
     seats = status.cluster.control_plane_seats or len(servers)
     heard = [one for one in nodes if one.state in ("alive", "suspect")]
-    serving = [one for one in servers if one in heard and one.k3s == "ready"]
+    serving = _serving(status)
     stopped = [one for one in nodes if one.state == "left" and not one.removed]
     spare = failures_tolerated(seats, len(serving), len([one for one in stopped if one in servers]))
     if spare < 0:
@@ -133,10 +171,9 @@ def _wrong(
     seats = status.cluster.control_plane_seats or len(servers)
     lost = [one for one in gone if not one.removed]
     if lost:
-        serving = [one for one in servers if one in heard and one.k3s == "ready"]
-        is_replaced = status.cluster.spares and 2 * len(serving) > seats
+        is_replaced = status.cluster.spares and 2 * len(_serving(status)) > seats
         say = _bad if any(one in servers for one in lost) and not is_replaced else _wait
-        yield say(f"{_names(lost)} {_are(lost)} off, or cut off.", "")
+        yield say(_off(status, lost), "")
     if (error := _first_error(status)) is not None:
         yield _bad(error, "")
     unheard = [one for one in heard if one.state == "suspect" and one.path is None]
@@ -154,8 +191,32 @@ def _wrong(
         yield _wait(f"There {'is' if here == 1 else 'are'} {here} of {wanted} servers.", "")
 
 
+def _off(status: Status, lost: Sequence[PeerStatus]) -> str:
+    """Say which machines are not heard: as a site, if they are all of one that has servers."""
+    site = sites_in(status).get(lost[0].site or "")
+    if site is not None and site.is_silent and site.servers and {*lost} <= {*site.nodes}:
+        return _sentence(f"{site.name} is off, or cut off")
+    return f"{_names(lost)} {_are(lost)} off, or cut off."
+
+
+def _site_losses(status: Status) -> Iterator[str]:
+    """Yield what the loss of a site would mean, if the servers are at several."""
+    sites = [one for one in sites_in(status).values() if one.servers]
+    needed = next((one for one in sites if one.is_needed), None)
+    if len(sites) > 1 and needed is None:
+        yield "It survives the loss of any one site."
+    elif len(sites) > 1 and needed is not None:
+        helps = len(sites) == 2 and status.vip.address is None and not _is_at_work(status)
+        yield f"It stops if {needed.name} is lost{': add a server at a third place' * helps}."
+
+
+def _is_at_work(status: Status) -> bool:
+    return status.repair is not None and bool(status.repair.doing or status.repair.then)
+
+
 def _besides(status: Status, nodes: Sequence[PeerStatus]) -> Iterator[str]:
     """Yield what else there is to know while all is well."""
+    yield from _site_losses(status)
     off = [
         one for one in status.nodes if one not in nodes and not one.removed and not one.replaced_by
     ]

@@ -15,7 +15,7 @@ import msgspec
 
 from ledger import Entry, Moment, NodeId
 from meshd.firewall import common_network
-from meshd.headline import headline_of
+from meshd.headline import headline_of, sites_in
 from meshd.node import Directory, Known, Node, current_links
 from meshd.past import TIME_MAX_MS
 from meshd.schema import Facts, LinkRecord
@@ -68,6 +68,7 @@ def build_picture(node: Node, now: Moment) -> Json:
             short(one.id): _machine(node, one, short, site=sites[one.id], is_first=one.id == first)
             for one in status.nodes
         },
+        "sites": _sites_of_servers(status, short) or None,
         "links": _links(node.directory, here, short),
         "health": _health(status.health, short),
     }
@@ -192,10 +193,13 @@ def _links(directory: Directory, here: Collection[NodeId], short: Short) -> Json
 def _sites(directory: Directory, here: Collection[NodeId]) -> Mapping[NodeId, NodeId]:
     """Return for each node the lowest id among those that share a LAN with it, itself included.
 
-    By round trips sites could not be told: while k3s starts they are 1 to 100 ms on one LAN. A node
-    that is silent stays where its links were. Those that others opened to it they forget, so its
-    address decides between the networks to which its links led.
+    These are the sites by which seats are given, if there are several. Otherwise a machine is shown
+    by itself until a link says that it shares a LAN. A node that is silent stays where its links
+    were. Those that others opened to it they forget, so its address decides between the networks to
+    which its links led.
     """
+    if directory[directory.me].location.site:
+        return {known.node: NodeId(known.location.site or known.node) for known in directory}
     site = {known.node: known.node for known in directory}
 
     def home(node: NodeId) -> NodeId:
@@ -215,6 +219,15 @@ def _sites(directory: Directory, here: Collection[NodeId]) -> Mapping[NodeId, No
             low, high = sorted((home(one), home(other)))
             site[high] = low
     return {node: home(node) for node in site}
+
+
+def _sites_of_servers(status: Status, short: Short) -> Json:
+    """Return the sites that have servers, and whether the cluster would survive their loss."""
+    return {
+        short(NodeId(site)): {"name": one.name, "servers": one.servers, "needed": one.is_needed}
+        for site, one in sites_in(status).items()
+        if one.servers
+    }
 
 
 def _is_beside(directory: Directory, known: Known, link: LinkRecord) -> bool:

@@ -25,6 +25,10 @@ _SHUT_OUT_S = 30.0
     help="As if this machine were lost; can be repeated.",
 )  # fmt: skip
 @click.option(
+    "--lose-site", "lost_sites", metavar="NODE", multiple=True, shell_complete=complete_nodes,
+    help="As if this machine's whole site were lost; can be repeated.",
+)  # fmt: skip
+@click.option(
     "--add", type=click.IntRange(0, NODES_MAX), default=0, help="As if this many were added."
 )
 @click.option(
@@ -33,7 +37,13 @@ _SHUT_OUT_S = 30.0
 @output_option("table", "json", "yaml")
 @run_dir_option
 def plan(
-    lost: tuple[str, ...], add: int, control_plane: int | None, output: str, run_dir: Path
+    lost: tuple[str, ...],
+    lost_sites: tuple[str, ...],
+    *,
+    add: int,
+    control_plane: int | None,
+    output: str,
+    run_dir: Path,
 ) -> int:
     """Say what would happen if machines were lost or added. It changes nothing.
 
@@ -44,11 +54,20 @@ def plan(
             "MESH-7069",
             f"{control_plane} servers survive no more failures than {control_plane - 1}",
         )
+    client = Client(run_dir)
+    if lost_sites:
+        lost += _at_sites(client.get("/v1/status"), lost_sites)
     query = [("lose", name) for name in lost] + [("add", str(add))] * bool(add)
     query += [("control_plane", str(control_plane))] * bool(control_plane)
-    content = Client(run_dir).get("/v1/plan" + f"?{urlencode(query)}" * bool(query))
+    content = client.get("/v1/plan" + f"?{urlencode(query)}" * bool(query))
     print_answer(content, output, _shown)
     return 0 if content["works"] else 1
+
+
+def _at_sites(status: Json, names: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the ids of all machines that share a site with one of those named."""
+    sites = {resolve_node(status, name).get("site") for name in names}
+    return tuple(one["id"] for one in status["nodes"] if one.get("site") in sites)
 
 
 @click.group()

@@ -9,7 +9,7 @@ from ledger import NodeId
 from meshd.errors import remedy
 from meshd.explain.evidence import own_entry, revisions
 from meshd.explain.model import Cause, Explanation, Given, Subject
-from meshd.node import Node
+from meshd.node import Node, sites_of
 from meshd.status import repair_of, restarts_in, servers_of
 from meshd.times import length
 from roles import Seat
@@ -19,7 +19,7 @@ CHANGES_SHOWN = 6
 
 _ABOUT = (
     *("MESH-3305", "MESH-3313", "MESH-3314", "MESH-3317", "MESH-3318"),
-    *("MESH-4045", "MESH-5036"),
+    *("MESH-4045", "MESH-4058", "MESH-5036"),
 )
 """Warnings about what repair waits for."""
 
@@ -57,6 +57,8 @@ def _server(node: Node, seat: Seat) -> Cause:
     record, works = known.k3s, False
     if seat.node not in node.directory.present():
         text = f"{name} is not heard"
+        if sites_of(node.directory, node.standing.plan).is_silent(seat.node):
+            text += ", nor is any other machine of its site"
     elif record is None or record.state != "ready":
         why = record.waiting_for if record is not None else None
         text = f"k3s on {name} is not ready" + (f": {why}" if why else "")
@@ -104,5 +106,8 @@ def _patience(node: Node, given: Given) -> Cause:
     if not math.isinf(patience.repair_after_s):
         text = f"a server that is away for {length(patience.repair_after_s)} is replaced by the "
         text += f"best worker that has been here for {length(patience.steady_s)}"
+        if node.directory[node.me].location.site:
+            text += ", from its own site if that has one; a site that is silent as a whole is "
+            text += f"waited for {length(patience.site_s)}"
     settings = given.stated("p2p.meshd.repair_after")
     return Cause(subject="patience", text=text, settings=settings)

@@ -7,11 +7,12 @@ import math
 from ledger import NodeId
 from meshd.explain.evidence import Revision, last_about, listed, own_entry, record_of
 from meshd.explain.model import Cause, Explanation, Given, Subject
-from meshd.node import Known, Node, removal_of, seat_in, successor_of
+from meshd.node import Known, Node, at_site, removal_of, seat_in, site_name, sites_of, successor_of
 from meshd.schema import Facts
 from meshd.status import role_of
 from meshd.times import length, utc
 from roles import SERVER_WISHES, Candidate, ClusterPlan, Ranking, rank
+from roles.ranking import rank_spares
 
 SIZE_KEYS = (
     "p2p.network_token",
@@ -33,10 +34,13 @@ def explain_role(node: Node, given: Given, whose: NodeId) -> Explanation:
     known, plan = node.directory.find(whose) or Known(node=whose), node.standing.plan
     running = _running(node)
     ranking = rank(running, control_plane=node.bounds.control_plane, vip=node.vip)
+    if plan is not None and node.standing.formed and known.location.site:
+        ranking = _beside_servers(ranking, plan, running)
     causes = [
         _size(node, given),
         *_wish(node, given, known),
         *_machine(node, known),
+        *_site(node, given, known, ranking),
         _order(node, ranking, plan),
         *_refused(node, ranking, whose),
         *_left_out(node, running, whose),
@@ -50,6 +54,49 @@ def explain_role(node: Node, given: Given, whose: NodeId) -> Explanation:
         causes=tuple(causes),
         waiting_for=node.waiting_for if plan is None else None,
         would_change_if=_changes(node, known, plan, ranking),
+    )
+
+
+def _beside_servers(ranking: Ranking, plan: ClusterPlan, running: tuple[Candidate, ...]) -> Ranking:
+    """Return the ranking with the reasons that count once it is decided where the servers are."""
+    refused = rank_spares(plan, running).refused
+    seated = {seat.node for seat in plan.seats}
+    return Ranking(
+        eligible=tuple(one for one in ranking.eligible if one.node not in refused),
+        refused={n: why for n, why in ranking.refused.items() if n not in seated} | {**refused},
+        moved={
+            n: why
+            for n, why in ranking.moved.items()
+            if (n in seated) == _leads(ranking, n, len(seated))
+        },
+    )
+
+
+def _leads(ranking: Ranking, whose: NodeId, seats: int) -> bool:
+    return any(one.node == whose for one in ranking.eligible[:seats])
+
+
+def _site(node: Node, given: Given, known: Known, ranking: Ranking) -> tuple[Cause, ...]:
+    """Return where a machine is, and what that means for its seat; nothing if there is one site."""
+    directory, plan, site = node.directory, node.standing.plan, known.location.site
+    if not site:
+        return ()
+    there = at_site(directory, site)
+    text = f"{site_name(directory, site)} has {listed(one.name for one in there)}"
+    if plan is not None:
+        seats = sum(plan.seat_of(one.node) is not None for one in there)
+        text += f", with {seats} of {len(plan.seats)} seats"
+    rule = "servers stay together if one site can fill all seats, and are spread otherwise"
+    if sites_of(directory, plan).spread:
+        rule = "servers are spread, so that no site has a majority of them"
+    moved = ranking.moved.get(known.node)
+    return (
+        Cause(subject="site", text=text, entries=own_entry(node, known.node, "links")),
+        Cause(
+            subject="sites",
+            text=rule if moved is None else f"not its rank but its site decides: {moved}",
+            settings=given.stated("p2p.meshd.sites"),
+        ),
     )
 
 
@@ -142,6 +189,8 @@ def _order(node: Node, ranking: Ranking, plan: ClusterPlan | None) -> Cause:
     text = f"machines that may hold a seat, best first: {_ranked(first)}"
     text += f" | {_ranked(rest)}" if rest else ""
     paths = "direct paths, " if seats == 1 else ""
+    if seats > 1 and len({one.location.site for one in ranking.eligible}) > 1:
+        paths = "site, "
     text += f" (by p2p.role, {paths}memory, cores, then node id)"
     if plan is None and len(first) < seats:
         text += f"; {seats} are needed"
@@ -219,6 +268,8 @@ def _changes(
     if plan.seat_of(known.node) is not None:
         asked = f"`meshd node remove {name}` gives its place to another machine"
         away = "" if stays else f"{name} is away for {length(after_s)}, and a worker can replace it"
+        if away and known.location.site:
+            away += f"; {length(node.care.patience.site_s)} if its whole site is silent"
         return tuple(filter(None, (away, asked)))
     if known.wish not in SERVER_WISHES:
         return (wished,)

@@ -75,7 +75,7 @@ function draw() {
         suppose: canSuppose && !state.lost.includes(chosen) && (() => suppose([...state.lost, chosen])),
       })
       : overview({
-        picture, story, moment: state.moment, go, proofs, suppose: canSuppose && ((id) => suppose([...state.lost, id])),
+        picture, story, moment: state.moment, go, proofs, suppose: canSuppose && ((...ids) => suppose([...new Set([...state.lost, ...ids])])),
         stopped: work && notRunning(work), runs: work && whatRuns(work, { heading: h("h2", {}, "What runs") }),
       })),
   ]);

@@ -62,7 +62,11 @@ export function overview({ picture, story, moment, go, suppose, proofs, stopped,
     .sort((one, other) => isServer(picture.nodes[other]) - isServer(picture.nodes[one]) || byName.compare(called(one, picture), called(other, picture)));
   return [
     suppose && choices.length > 0 && h("section", { key: "suppose" }, h("h2", {}, "What if it were off?"),
-      h("p", { class: "choices" }, choices.map((id) => h("button", { key: id, onclick: () => suppose(id) }, called(id, picture))))),
+      h("p", { class: "choices" }, choices.map((id) => h("button", { key: id, onclick: () => suppose(id) }, called(id, picture))),
+        Object.entries(picture.sites ?? {}).map(([key, { name }]) => {
+          const there = heard.filter((id) => picture.nodes[id].site === key);
+          return there.length > 0 && h("button", { key: name, onclick: () => suppose(...there) }, name);
+        }))),
     stopped,
     wrong.length > 0 && h("section", { key: "health" }, h("h2", {}, "To fix"),
       wrong.map(([key, item]) => h("article", { key, class: item.severity },

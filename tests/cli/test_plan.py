@@ -147,3 +147,11 @@ def test_whether_a_stolen_machine_can_be_shut_out_is_only_asked(
     assert [one["dry_run"] for one in daemon.posted] == [True]
     assert meshd("node", "remove", "n2", "--stolen", "--dead").code == 2
     assert meshd("node", "remove", "n2", "--keep", "n1").code == 2
+
+
+def test_a_site_is_named_by_one_of_its_machines(meshd: Meshd, daemon: FakeDaemon) -> None:
+    sites = {"n1": "a", "n2": "b", "n3": "a"}
+    daemon.status = {"nodes": [{"id": f"i{n}", "name": n, "site": at} for n, at in sites.items()]}
+    assert meshd("plan", "--lose-site", "n3").code == 0
+    assert daemon.requests[-1] == "/v1/plan?lose=in1&lose=in3"
+    assert meshd("plan", "--lose-site", "x9").code == 2

@@ -70,3 +70,23 @@ def test_what_the_page_says_stays_true(browser: Any) -> None:
         page.close()
         daemon.stop()
         ui.shutdown()
+
+
+def test_a_whole_site_can_be_supposed_to_be_off(browser: Any) -> None:
+    daemon = Answering()
+    nodes = daemon.past["start"]["picture"]["nodes"]
+    sites = {"here": {"name": "the site of n1"}, "silent": {"name": "the site of r1"}}
+    daemon.change({"sites": sites, "nodes": {one: {"site": "here"} for one in nodes}})
+    with Loopback({"": lambda: daemon}) as ui:
+        threading.Thread(target=ui.serve_forever, daemon=True).start()
+        page = browser.new_page()
+        page.set_default_timeout(PATIENCE_S * 1000)
+        page.goto(ui.link)
+        page.locator("button", has_text="the site of n1").wait_for()
+        assert page.locator("button", has_text="the site of r1").count() == 0
+        page.click("text=the site of n1")
+        page.locator("h1", has_text="The cluster stops.").wait_for()
+        assert page.locator(".map li.gone").count() == len(nodes)
+        page.close()
+        daemon.stop()
+        ui.shutdown()
