@@ -20,7 +20,7 @@ from typing import Annotated
 import msgspec
 
 from ledger import Entry, NodeId, public_key_of, verify
-from roles.limits import TOKEN, Given
+from roles.limits import TOKEN, Given, limits_in
 
 _PREFIX = "keyring/"
 ROLL = f"{_PREFIX}0"
@@ -168,13 +168,16 @@ class Rolls:
 
         Args:
             ticket: this node's own. Of several rolls that it never followed, it begins with the
-                one of its token.
+                one of its token, or else with one that names it: any other may be a thief's. A
+                token with limits, or the first one, has no roll of its own.
         """
         found, rolls = self._followed, sorted(self._rolls.items(), key=_by_number)
         if found is None:
             known = [one for _, one in rolls if one.digest == self._before]
             own = [one for _, one in rolls if verify(one.key, ticket, to_sign(self._me))]
-            found = next(iter((*known, *own, *(one for _, one in rolls))), None)
+            has_own = bool(ticket) and limits_in(ticket) is None
+            others = [one for _, one in rolls if not has_own or one.names(self._me)]
+            found = next(iter((*known, *own, *others)), None)
         for author, one in rolls:
             if found is not None and one.follows(found, author):
                 found = one

@@ -54,7 +54,7 @@ def test_no_seed_breaks_a_promise_and_every_seed_forms_a_cluster(
         assert not missed, "the runs prove less than they should:\n" + "\n".join(missed)
 
 
-@pytest.mark.parametrize("seed", [2698, 3158, 4100, 4174, 6002, 6522, 19546])
+@pytest.mark.parametrize("seed", [376, 2698, 3158, 4100, 4174, 6002, 6522, 19546])
 def test_a_seed_that_once_failed_passes(seed: int) -> None:
     assert run_seed(seed).failure is None
 

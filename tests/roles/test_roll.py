@@ -66,6 +66,17 @@ def test_a_newcomer_believes_the_roll_of_its_own_token() -> None:
     assert told((STOLEN, false), (A, true)).follow(ticket) == true
 
 
+def test_a_newcomer_waits_for_its_roll_if_a_false_one_comes_first() -> None:
+    """The true one may wait for the record that gave its author a seat."""
+    true, ticket = roll(1, A, B, out=(STOLEN,)), TOKENS[1].sign(to_sign(ME))
+    rolls = told((STOLEN, roll(9, STOLEN, out=(A, B))))
+    assert rolls.follow(ticket) is None
+    rolls.take(A, ROLL, msgspec.msgpack.encode(true))
+    assert rolls.follow(ticket) == true
+    later = roll(2, A, ME)  # It took the place of the true one in the ledger.
+    assert told((A, later)).follow(ticket) == later
+
+
 def test_nobody_goes_back_to_an_older_roll() -> None:
     rolls = told((A, roll(2, A)))
     newest = rolls.follow()
