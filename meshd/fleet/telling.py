@@ -28,6 +28,9 @@ STRAGGLERS_MS = 15 * MINUTE_MS
 SPACING_MS = 5 * MINUTE_MS
 """The least time between two messages. What is new meanwhile goes into one."""
 
+STUCK_MS = 2 * DAY_MS
+"""A shop misses a dead worker for a day. What takes longer does not pass by itself."""
+
 NAMED_MAX = 10
 
 _WEEK_MS = 7 * DAY_MS
@@ -201,6 +204,11 @@ def _chores(shops: Sequence[ShopState], now_ms: int) -> Iterator[str]:
     kinds = {
         "A machine is off, and others do its work. Switch it on, or send a new one:": [
             f"{one.name} ({', '.join(one.replace)})" for one in by_name if one.replace
+        ],
+        "Has not recovered in two days:": [
+            f"{one.name}: {one.title}"
+            for one in by_name
+            if one.state == "wait" and one.heard_ms - one.since_ms > STUCK_MS
         ],
         "No backup for two days:": [one.name for one in by_name if one.lacks_backup],
         "Certificates expire within a month:": [

@@ -1,5 +1,5 @@
-# Prometheus' rules for the metrics of `meshd fleet serve`. They follow those of `--tell`: what mends
-# itself is no alarm. An alert has only the label `shop`, so an upgrade does not start it again.
+# Prometheus' rules for the metrics of `meshd fleet serve`. They follow those of `--tell`: what recovers
+# by itself is no alarm. An alert has only the label `shop`, so an upgrade does not start it again.
 groups:
   - name: meshd-shops
     rules:
@@ -10,7 +10,7 @@ groups:
         annotations:
           summary: &about >-
             {{ with printf "meshd_shop_info{shop=%q}" $labels.shop | query }}{{ with first . }}{{ .Labels.name }}{{ with .Labels.phone }} (call {{ . }}){{ end }}{{ end }}{{ end }}
-          description: It cannot mend itself. Its page says what to do.
+          description: It cannot repair itself. Its page says what to do.
 
       # One hour in all. The last ten minutes let the stragglers of an outage come back unnoticed.
       - alert: ShopSilent

@@ -103,7 +103,7 @@ def test_prometheus_raises_the_alarms_of_tell_and_can_draw_each_panel(tmp_path: 
                 "exp_labels": {"shop": "leeds-briggate", "severity": "critical"},
                 "exp_annotations": {
                     "summary": "Leeds, Briggate (call 0113)",
-                    "description": "It cannot mend itself. Its page says what to do.",
+                    "description": "It cannot repair itself. Its page says what to do.",
                 },
             }
         ],

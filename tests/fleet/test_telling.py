@@ -177,6 +177,17 @@ def test_what_can_wait_comes_on_monday_morning_and_only_then() -> None:
     assert owner.passes(2 * 24 * 60, well([LEEDS, YORK])) == []
 
 
+def test_a_recovery_that_never_ends_comes_on_monday() -> None:
+    owner = Owner()
+    owner.says(YORK, "recovering")
+    for _ in range(3 * 24):
+        owner.now += HOUR_MS
+        owner.fleet.shops["york"].heard_ms = owner.now
+        owner.looks()
+    (message,) = owner.got
+    assert message.body.startswith("Has not recovered in two days:\n- York: n1 is off")
+
+
 def test_a_week_without_chores_has_no_message() -> None:
     owner = Owner(now=FRIDAY_NOON_MS + 51 * HOUR_MS)
     assert owner.passes(24 * 60, {YORK: "well"}) == []
