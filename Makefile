@@ -1,5 +1,5 @@
 # Every target sets up what it needs (scripts/setup): Python packages into .venv, Debian packages when root.
-.PHONY: setup demo test check compiled lab-long lab-chaos lab-machines sim bench docs recording package
+.PHONY: setup demo test check compiled lab-long lab-chaos lab-machines sim bench docs recording package image
 PYTEST = .venv/bin/python -m pytest
 
 # The tests start thousands of Python processes, and none is to compile all modules anew.
@@ -70,3 +70,7 @@ ARCH ?= amd64 arm64
 package:
 	@scripts/setup package
 	@.venv/bin/python packaging/build.py $(ARCH)
+
+# The server of all shops as a container image, made from the package, and its manifest. No daemon is needed.
+image: package
+	@.venv/bin/python packaging/image.py $(ARCH)

@@ -1,0 +1,196 @@
+"""`make image`: the server of all shops as a container image, and its manifest for Kubernetes.
+
+The image is the package's archive and a few packages of Debian, checked by apt, in one layer. No
+base image, daemon or root is needed, and the same input gives the same bytes. The file is an OCI
+image layout which `docker load`, podman, skopeo and k3s' folder of images all read.
+"""
+
+from __future__ import annotations
+
+import argparse
+import gzip
+import hashlib
+import io
+import json
+import shutil
+import tarfile
+from datetime import UTC, datetime
+from pathlib import Path
+
+from formats import MACHINES
+from programs import run
+
+from build import HOME, ROOT, fetch_debs, loader, moment_of, native_tree
+from meshd import __version__
+
+NAME = f"localhost/meshd:{__version__}"
+"""No runtime asks a stranger's registry for this name."""
+
+USER = 65532
+FOLDER = "var/lib/meshd-fleet"
+
+APPRISE = (
+    *("apprise", "python3-certifi", "python3-charset-normalizer", "python3-click", "python3-idna"),
+    *("python3-markdown", "python3-oauthlib", "python3-requests", "python3-requests-oauthlib"),
+    *("python3-six", "python3-urllib3", "python3-yaml", "python3-chardet"),
+)
+DEBS = (*APPRISE, "busybox-static", "ca-certificates", "tzdata")
+MODULES = "usr/lib/apprise"
+AUTHORITIES = "etc/ssl/certs/ca-certificates.crt"
+
+TEXTS = {
+    "etc/passwd": f"root:x:0:0::/:/bin/sh\nmeshd:x:{USER}:{USER}::/{FOLDER}:/bin/sh\n",
+    "etc/group": f"root:x:0:\nmeshd:x:{USER}:\n",
+    "etc/nsswitch.conf": "hosts: files dns\n",
+}
+LAUNCHER = """#!/bin/sh
+exec {python} -I -S -c 'import sys; sys.path.append("/{modules}")
+from apprise.cli import main; main(prog_name="apprise")' "$@"
+"""
+TOOLS = ("cat", "ls", "sh", "tar")
+"""Of busybox: a shell for the launchers, and what `kubectl cp` needs."""
+
+SETTINGS = {
+    "User": f"{USER}:{USER}",
+    "Entrypoint": ["meshd"],
+    "Cmd": ["fleet", "serve"],
+    "Env": [
+        "PATH=/usr/bin:/bin",
+        "LANG=C.UTF-8",
+        f"SSL_CERT_FILE=/{AUTHORITIES}",
+        f"MESHD_FLEET_DIR=/{FOLDER}",
+        "MESHD_FLEET_LISTEN=0.0.0.0:7960",
+    ],
+    "ExposedPorts": {"7960/tcp": {}},
+    "Volumes": {f"/{FOLDER}": {}},
+    "WorkingDir": f"/{FOLDER}",
+    "Labels": {
+        "org.opencontainers.image.title": "meshd",
+        "org.opencontainers.image.version": __version__,
+    },
+}
+
+
+def lay_root(arch: str, package: Path, work: Path) -> Path:
+    """Return a folder with all files of the image."""
+    root, debian = work / "root", work / "debian"
+    for folder in (root, debian):
+        shutil.rmtree(folder, ignore_errors=True)
+        folder.mkdir(parents=True)
+    run("tar", "-I", "zstd", "-xf", package, "-C", root)
+    for deb in fetch_debs(arch, work, DEBS):
+        run("dpkg-deb", "--extract", deb, debian)
+    for folder in ("bin", "etc/ssl/certs", "tmp", FOLDER):
+        (root / folder).mkdir(parents=True)
+    shutil.copy(debian / "bin/busybox", root / "bin")
+    for tool in TOOLS:
+        (root / "bin" / tool).symlink_to("busybox")
+    authorities = sorted(debian.glob("usr/share/ca-certificates/mozilla/*.crt"))
+    (root / AUTHORITIES).write_bytes(b"".join(one.read_bytes() for one in authorities))
+    shutil.move(debian / "usr/share/zoneinfo", root / "usr/share")
+    for licence in debian.glob("usr/share/doc/*/copyright"):
+        (root / licence.parent.relative_to(debian)).mkdir(exist_ok=True)
+        shutil.copy(licence, root / licence.relative_to(debian))
+    for name, text in TEXTS.items():
+        (root / name).write_text(text, encoding="utf-8")
+    _lay_apprise(arch, debian, root)
+    return root
+
+
+def _lay_apprise(arch: str, debian: Path, root: Path) -> None:
+    """Let the package's interpreter run apprise, with modules apart from meshd's."""
+    (python,) = (root / HOME.relative_to("/")).glob("*/bin/python3")
+    shutil.move(debian / "usr/lib/python3/dist-packages", root / MODULES)
+    native = native_tree(arch, python.parents[1])
+    compiled = ("-m", "compileall", "-q", "--invalidation-mode", "unchecked-hash", "-s", root)
+    run(loader(native), native / "bin/python3", "-ISB", *compiled, "-p", "/", root / MODULES)
+    launcher = root / "usr/bin/apprise"
+    text = LAUNCHER.format(python=f"/{python.relative_to(root)}", modules=MODULES)
+    launcher.write_text(text, encoding="utf-8")
+    launcher.chmod(0o755)
+
+
+def layer_of(root: Path, moment: int) -> bytes:
+    """Return the files as a tar archive. All but the server's folder are root's."""
+
+    def settled(entry: tarfile.TarInfo) -> tarfile.TarInfo:
+        entry.uid = entry.gid = USER if entry.name == FOLDER else 0
+        entry.uname, entry.gname, entry.mtime = "", "", moment
+        usual = 0o755 if entry.isdir() or entry.mode & 0o100 else 0o644
+        entry.mode = {"tmp": 0o1777, FOLDER: 0o700}.get(entry.name, usual)
+        return entry
+
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w", format=tarfile.GNU_FORMAT) as archive:
+        for path in sorted(root.iterdir()):
+            archive.add(path, path.name, filter=settled)
+    return layer.getvalue()
+
+
+def write_image(layer: bytes, arch: str, moment: int, out: Path) -> None:
+    """Write an image of one layer (OCI Image Format 1.1, "Image Layout")."""
+    files: dict[str, bytes] = {}
+
+    def blob(kind: str, content: bytes) -> dict[str, object]:
+        digest = hashlib.sha256(content).hexdigest()
+        files[f"blobs/sha256/{digest}"] = content
+        media = f"application/vnd.oci.image.{kind}"
+        return {"mediaType": media, "digest": f"sha256:{digest}", "size": len(content)}
+
+    platform = {"architecture": arch, "os": "linux"}
+    config = {
+        **platform,
+        "created": datetime.fromtimestamp(moment, UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "config": SETTINGS,
+        "rootfs": {"type": "layers", "diff_ids": [f"sha256:{hashlib.sha256(layer).hexdigest()}"]},
+    }
+    manifest = {
+        "schemaVersion": 2,
+        "mediaType": "application/vnd.oci.image.manifest.v1+json",
+        "config": blob("config.v1+json", json.dumps(config).encode()),
+        "layers": [blob("layer.v1.tar+gzip", gzip.compress(layer, 6, mtime=0))],
+    }
+    config_path, layer_path = files
+    names = {"io.containerd.image.name": NAME, "org.opencontainers.image.ref.name": __version__}
+    listed = blob("manifest.v1+json", json.dumps(manifest).encode())
+    tables = {
+        "oci-layout": {"imageLayoutVersion": "1.0.0"},
+        "index.json": {
+            "schemaVersion": 2,
+            "manifests": [{**listed, "platform": platform, "annotations": names}],
+        },
+        # What Docker reads before version 25.
+        "manifest.json": [{"Config": config_path, "RepoTags": [NAME], "Layers": [layer_path]}],
+    }
+    files |= {name: json.dumps(table).encode() for name, table in tables.items()}
+    unfinished = out.with_name(f".{out.name}.new")
+    with tarfile.open(unfinished, "w", format=tarfile.USTAR_FORMAT) as archive:
+        for name, content in files.items():
+            entry = tarfile.TarInfo(name)
+            entry.size, entry.mtime = len(content), moment
+            archive.addfile(entry, io.BytesIO(content))
+    unfinished.rename(out)
+
+
+def manifest_text() -> str:
+    """Return the manifest for Kubernetes, with this version's image."""
+    text = (ROOT / "packaging/fleet/kubernetes.yaml").read_text(encoding="utf-8")
+    return text.replace("localhost/meshd:VERSION", NAME)
+
+
+def main() -> None:
+    """Build for the architectures that are named, from their packages in dist/."""
+    asked = argparse.ArgumentParser(description=__doc__)
+    asked.add_argument("arch", nargs="+", choices=list(MACHINES))
+    dist, moment = ROOT / "dist", moment_of(ROOT)
+    for arch in asked.parse_args().arch:
+        package = dist / f"meshd_{__version__}_{arch}.tar.zst"
+        root = lay_root(arch, package, ROOT / "build/image" / arch)
+        out = dist / f"fleet-image_{__version__}_{arch}.tar"
+        write_image(layer_of(root, moment), arch, moment, out)
+        print(f"{out.stat().st_size / 1e6:6.1f} MB  dist/{out.name}")
+    (dist / "fleet.yaml").write_text(manifest_text(), encoding="utf-8")
+
+
+if __name__ == "__main__":
+    main()
