@@ -19,10 +19,12 @@ COPIED_FROM = [
 
 OTHER_PROGRAMS = {
     "apt-get": "tests/services installs the package",
+    "aptly": "needs a signing key, and two packages",
     "chroot": "simulations/machines makes such images",
     "curl": "needs the internet",
     "dnf": "needs Fedora",
     "docker": "needs docker, and the internet",
+    "flux": "is not in Debian",
     "git": "needs the address of the repository",
     "install": "writes into an image, or needs a read-only /usr",
     "k3s": "the stand-in has no such command",
@@ -43,6 +45,10 @@ OTHER_PROGRAMS = {
 NOT_TYPED = {
     "events -f": "it goes on until somebody ends it",
     "fleet serve": "it goes on until somebody ends it: tests/lab/test_fleet.py types it",
+    "fleet init": "needs a list: tests/fleet/test_init.py types it",
+    "fleet tell": "needs a receiver: tests/fleet/test_messages.py types it",
+    "fleet wait": "needs a server: tests/fleet/test_wait.py types it",
+    "kubeconfig --via": "needs SSH: tests/cli/test_kubeconfig_servers.py types it",
     "token join --machines": "must be typed on a member: tests/lab/test_limits.py does it",
     "token rotate": "must be typed on a server: tests/lab/test_rotation.py does it",
     "token show": "must be typed on a member: tests/lab/test_rotation.py does it",
