@@ -13,13 +13,13 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from ledger import NodeId
-from meshd.node import Node, at_site, heirs_of, ready_spares, site_name, sites_of
+from meshd.node import Node, at_site, heirs_of, ranked_spares, ready_spares, site_name, sites_of
 from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
 from meshd.times import span
 from roles import Bounds, Candidate, ClusterPlan, Ranking, rank
 from roles.plan import Location
-from roles.ranking import failures_tolerated, rank_spares
+from roles.ranking import failures_tolerated
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -137,7 +137,7 @@ def _formed(
         return failures_tolerated(len(members), len(left), len(unseen) if stay else 0)
 
     healthy = [one for one in serving if one not in supposed.lose]
-    spares = rank_spares(plan, here)
+    spares = ranked_spares(node.directory, plan, here)
     works, missing = borne(supposed.lose) >= 0, ""
     changes = list(_losses(node, status, supposed, healthy, spares, works=works))
     if works and not supposed.lose:
@@ -153,7 +153,7 @@ def _formed(
             works, missing = False, f"{more} more {are} needed for {size} servers"
             changes.append(ForecastLine(subject="missing", text=missing))
     bears = borne(supposed.lose)
-    names = " and ".join(node.directory.name(one) for one in unseen if one not in supposed.lose)
+    unsure = [node.directory.name(one) for one in unseen if one not in supposed.lose]
     sites = tuple(_sites(node, members, borne=lambda lost: borne({*supposed.lose, *lost})))
     if supposed == Supposed():
         changes += _site_losses(node, plan, sites)
@@ -161,9 +161,7 @@ def _formed(
         formed=True,
         sites=sites,
         works=works,
-        answer=missing
-        or _answer(len(members), len(healthy), bears)
-        + (f"; k3s on {names} is not seen" if names else ""),
+        answer=missing or _answer(len(members), len(healthy), bears, unsure),
         servers=len(members),
         healthy=len(healthy),
         bears=max(bears, 0) if works else 0,
@@ -242,15 +240,17 @@ def _members(node: Node, plan: ClusterPlan) -> list[NodeId]:
     return [seat.node for seat in plan.seats if not voters or seat.node_name in voters]
 
 
-def _answer(servers: int, healthy: int, bears: int) -> str:
+def _answer(servers: int, healthy: int, bears: int, unseen: Sequence[str]) -> str:
+    """`unseen` are the servers whose meshd is stopped: their k3s may well run."""
+    needed, are = servers // 2 + 1, "is" if healthy == 1 else "are"
+    doubt = f"; k3s on {' and '.join(unseen)} is not seen" if unseen else ""
     if bears < 0:
-        are = "is" if healthy == 1 else "are"
-        return (
-            f"the cluster stops: {healthy} of {servers} servers {are} left, and "
-            f"{servers // 2 + 1} are needed"
-        )
+        may = healthy + len(unseen) >= needed
+        stops, left = ("may stop", "known to work") if may else ("stops", "left")
+        count = f"{healthy} of {servers} servers {are} {left}"
+        return f"the cluster {stops}: {count}, and {needed} are needed{doubt}"
     more = f"can lose {bears} more server{'s' * (bears > 1)}" if bears else "cannot lose a server"
-    return f"the cluster works, with {healthy} of {servers} servers; it {more}"
+    return f"the cluster works, with {healthy} of {servers} servers; it {more}{doubt}"
 
 
 def _losses(

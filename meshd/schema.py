@@ -341,6 +341,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         until_ms: when that ends by itself, by its author's wall clock; 0: not known.
         then: what happens then.
         removed: machines that were taken out on purpose, and are not heard.
+        barred: workers that are to have no seat, as somebody asked.
     """
 
     turn: Annotated[int, msgspec.Meta(ge=0, le=TURN_MAX)]
@@ -350,6 +351,7 @@ class Outlook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     until_ms: Annotated[int, msgspec.Meta(ge=0, le=2**53)] = 0
     then: Text = ""
     removed: Annotated[tuple[Peer, ...], msgspec.Meta(max_length=REMOVED_MAX)] = ()
+    barred: Annotated[tuple[Peer, ...], msgspec.Meta(max_length=REMOVED_MAX)] = ()
 
     def is_news_after(self, old: Outlook | None) -> bool:
         """Whether others should hear of it: moments that differ by seconds are the same."""

@@ -161,7 +161,18 @@ def _begin(view: RepairView, now: Instant) -> Iterator[Work | RepairStep | Wait 
     yield from _give_back(view, now)
     yield from _spread(view, now)
     is_full = len(view.seats) == view.charter.target
-    yield None if is_full else Wait("more machines that can be servers")
+    yield None if is_full else _lack(view, "more machines that can be servers")
+
+
+def _lack(view: RepairView, what: str) -> Wait:
+    """Return the wait for a machine, and name a worker that only an operator's wish holds back."""
+    name = next((one.node_name for one in view.spares if one.node in view.charter.barred), None)
+    return Wait(what if name is None else f"{what} (not {name}: {why_barred(name)})")
+
+
+def why_barred(name: str) -> str:
+    """Return why a machine that was removed from the servers gets no seat, and what helps."""
+    return f"it was removed from the servers; `meshd node remove {name} --undo` allows it again"
 
 
 def _given_up(view: RepairView, dead: Collection[Seat], now: Instant) -> Iterator[Work]:
@@ -220,7 +231,7 @@ def _replace(view: RepairView, dead: tuple[Seat, ...], now: Instant) -> Iterator
     beside = len(view.seats) - 1
     if is_needed and not (_spares(view, now, beside=beside) or _gains(view, dead)):
         yield from _newcomer(view, now, beside=beside, does=f"takes the place of {seat.node_name}")
-        yield Wait(f"a machine that can take the place of {seat.node_name}")
+        yield _lack(view, f"a machine that can take the place of {seat.node_name}")
     yield from _missed(view, seat, now)
     yield Work(seat=seat, comes=False, is_dead=True, why=SILENT)
 
@@ -241,7 +252,7 @@ def _resize(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
         needed = 1 + stay % 2  # Of two servers none may fail, so one alone is not begun with.
         yield from _newcomer(view, now, beside=beside, does="becomes a server", needed=needed)
     if barred and len(view.seats) <= target:
-        yield Wait(f"a machine that can take the place of {barred[0].node_name}")
+        yield _lack(view, f"a machine that can take the place of {barred[0].node_name}")
     if barred or stay > target:
         seat = min(barred or _surplus(view), key=lambda one: one.node == view.me)
         yield from _missed(view, seat, now)

@@ -224,7 +224,9 @@ def _tell(done: Json, what: str) -> None:
     if not done["begun"]:
         click.echo(f"this can be done: {text}")
         return
-    click.echo(f"{text}\nthe rest happens by itself: `meshd events --follow` shows each step")
+    click.echo(
+        f"{text}\nmeshd does the rest: `meshd status` says what comes next, or what it waits for"
+    )
 
 
 def _shown(content: Json) -> str:

@@ -7,12 +7,21 @@ import math
 from ledger import NodeId
 from meshd.explain.evidence import Revision, last_about, listed, own_entry, record_of
 from meshd.explain.model import Cause, Explanation, Given, Subject
-from meshd.node import Known, Node, at_site, removal_of, seat_in, site_name, sites_of, successor_of
+from meshd.node import (
+    Known,
+    Node,
+    at_site,
+    ranked_spares,
+    removal_of,
+    seat_in,
+    site_name,
+    sites_of,
+    successor_of,
+)
 from meshd.schema import Facts
 from meshd.status import role_of
 from meshd.times import length, utc
 from roles import SERVER_WISHES, Candidate, ClusterPlan, Ranking, rank
-from roles.ranking import rank_spares
 
 SIZE_KEYS = (
     "p2p.network_token",
@@ -34,8 +43,10 @@ def explain_role(node: Node, given: Given, whose: NodeId) -> Explanation:
     known, plan = node.directory.find(whose) or Known(node=whose), node.standing.plan
     running = _running(node)
     ranking = rank(running, control_plane=node.bounds.control_plane, vip=node.vip)
-    if plan is not None and node.standing.formed and known.location.site:
-        ranking = _beside_servers(ranking, plan, running)
+    if plan is not None and node.standing.formed:
+        spares = ranked_spares(node.directory, plan, running)
+        if known.location.site or whose in {*spares.refused} - {*ranking.refused}:
+            ranking = _beside_servers(ranking, plan, spares)
     causes = [
         _size(node, given),
         *_wish(node, given, known),
@@ -57,9 +68,9 @@ def explain_role(node: Node, given: Given, whose: NodeId) -> Explanation:
     )
 
 
-def _beside_servers(ranking: Ranking, plan: ClusterPlan, running: tuple[Candidate, ...]) -> Ranking:
+def _beside_servers(ranking: Ranking, plan: ClusterPlan, spares: Ranking) -> Ranking:
     """Return the ranking with the reasons that count once it is decided where the servers are."""
-    refused = rank_spares(plan, running).refused
+    refused = spares.refused
     seated = {seat.node for seat in plan.seats}
     return Ranking(
         eligible=tuple(one for one in ranking.eligible if one.node not in refused),

@@ -8,7 +8,7 @@ Invariant: no record of a changed seat reaches the ledger before the cluster its
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
@@ -23,9 +23,9 @@ from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing, is_refused, is_resetting
 from meshd.node.sites import sites_of
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
-from roles import LONG_AGO, ClusterPlan, Finding, Ranking, Seat, Wait
+from roles import LONG_AGO, Candidate, ClusterPlan, Finding, Ranking, Seat, Wait
 from roles.ranking import failures_tolerated, rank_spares
-from roles.repair import next_step
+from roles.repair import next_step, why_barred
 from roles.repair_view import (
     LEASE_S,
     Charter,
@@ -87,7 +87,8 @@ def outlook_of(
 ) -> Outlook:
     """Return what this server tells all others about its next step."""
     wait = step if isinstance(step, Wait) else Wait("")
-    until = wait.until
+    until, present = wait.until, directory.present()
+    barred = [one for one in charter.barred if one in present and plan.seat_of(one) is None]
     return Outlook(
         turn=turn,
         wanted=charter.target,
@@ -96,6 +97,7 @@ def outlook_of(
         until_ms=0 if until is None else now.wall_ms + round((until - now.at) * 1000),
         then=_with_names(wait.then, directory),
         removed=_taken_out(directory, plan, charter, sight.nodes),
+        barred=tuple(barred[:REMOVED_MAX]),
     )
 
 
@@ -225,7 +227,7 @@ class Care:
             seats=plan.seats,
             heard=directory.present(),
             well=[one.node for one in directory if one.is_ready],
-            spares=[] if is_refused(directory, plan) else ready_spares(directory, plan),
+            spares=[] if is_refused(directory, plan) else ready_spares(directory, plan, barred=()),
             workers=_workers(directory, plan),
             wall_ms=now.wall_ms,
             sites=sites_of(directory, plan),
@@ -296,8 +298,10 @@ class Care:
         return record.key, sign_seats(self._signer, record)
 
 
-def ready_spares(directory: Directory, plan: ClusterPlan) -> list[Seat]:
-    """Return the workers that could take a seat, best first.
+def ready_spares(
+    directory: Directory, plan: ClusterPlan, *, barred: Collection[NodeId] | None = None
+) -> list[Seat]:
+    """Return the workers that could take a seat, best first; `barred` is as in `ranked_spares`.
 
     All servers have the same minor version of k3s; one that has another is not started as a server.
     """
@@ -306,15 +310,37 @@ def ready_spares(directory: Directory, plan: ClusterPlan) -> list[Seat]:
     minors = {minor_of(one.version) for one in records if one is not None} - {None}
     return [
         Seat(node=one.node, node_name=one.node_name, node_ip=one.node_ip)
-        for one in _ranked_spares(directory, plan).eligible
+        for one in ranked_spares(directory, plan, barred=barred).eligible
         if (record := directory[one.node].k3s) is not None and record.state == "ready"
         if not directory[one.node].is_outside
         if (minor := minor_of(record.version)) is None or minors <= {minor}
     ]
 
 
-def _ranked_spares(directory: Directory, plan: ClusterPlan) -> Ranking:
-    return rank_spares(plan, [one for known in directory.here() if (one := known.candidate)])
+def ranked_spares(
+    directory: Directory,
+    plan: ClusterPlan,
+    here: Sequence[Candidate] | None = None,
+    *,
+    barred: Collection[NodeId] | None = None,
+) -> Ranking:
+    """Return which machines could take a seat, and why the others cannot.
+
+    Args:
+        directory: all machines.
+        plan: has the servers.
+        here: the machines to choose from; None: those that are heard.
+        barred: which are to have no seat; None: as the server with the Lease said last.
+    """
+    if here is None:
+        here = [one for known in directory.here() if (one := known.candidate)]
+    if barred is None:
+        carer = carer_of(directory, [seat.node for seat in plan.seats])
+        barred = carer.outlook.barred if carer is not None and carer.outlook is not None else ()
+    found = rank_spares(plan, here)
+    kept = {one.node: why_barred(one.shown) for one in found.eligible if one.node in barred}
+    eligible = tuple(one for one in found.eligible if one.node not in kept)
+    return replace(found, eligible=eligible, refused={**found.refused, **kept})
 
 
 def _restarts(directory: Directory, plan: ClusterPlan) -> dict[NodeId, K3sRecord]:
@@ -428,7 +454,7 @@ def wished(
     if not wanted.undo:
         _refuse_removal(directory, plan, wanted.remove, dead=wanted.dead)
         if not wanted.dead and len(plan.seats) <= charter.target:
-            _refuse_without_successor(directory, plan, wanted.remove)
+            _refuse_without_successor(directory, plan, wanted.remove, charter.barred)
     barred = {*charter.barred, wanted.remove} - ({wanted.remove} if wanted.undo else set())
     given_up = {*charter.given_up} - {wanted.remove} | ({wanted.remove} if wanted.dead else set())
     return msgspec.structs.replace(
@@ -452,13 +478,15 @@ def without(directory: Directory, plan: ClusterPlan, charter: Charter, stolen: N
     )
 
 
-def _refuse_without_successor(directory: Directory, plan: ClusterPlan, gone: NodeId) -> None:
-    if plan.seat_of(gone) is None or any(one.node != gone for one in ready_spares(directory, plan)):
+def _refuse_without_successor(
+    directory: Directory, plan: ClusterPlan, gone: NodeId, barred: Collection[NodeId]
+) -> None:
+    if plan.seat_of(gone) is None or ready_spares(directory, plan, barred=barred):
         return
     name, left = directory.name(gone), len(plan.seats) - 1
     unfit = sorted(
         f"{directory.name(node)}: {why}"
-        for node, why in _ranked_spares(directory, plan).refused.items()
+        for node, why in ranked_spares(directory, plan, barred=barred).refused.items()
     )
     raise MeshdError(
         "MESH-4043",

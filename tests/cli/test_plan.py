@@ -76,7 +76,7 @@ def test_seats_are_changed_on_a_server(meshd: Meshd, daemon: FakeDaemon) -> None
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (
         "servers wanted: 3; so far the servers are n1, n2\n"
-        "the rest happens by itself: `meshd events --follow` shows each step\n"
+        "meshd does the rest: `meshd status` says what comes next, or what it waits for\n"
     )
     ran = meshd("node", "remove", "n2", "--dry-run")
     assert (

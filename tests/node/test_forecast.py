@@ -209,3 +209,19 @@ def test_a_server_whose_meshd_is_stopped_counts_while_another_serves() -> None:
     unseen = f"; k3s on {quiet.facts.name} is not seen"
     assert answer() == answer(off.node) == (True, works + unseen)
     assert answer(quiet.node)[0] is answer(me.node)[0] is False
+
+
+def test_a_loss_beside_a_stopped_meshd_is_not_said_to_stop_the_cluster_for_sure() -> None:
+    world = world_after(120.0)
+    me, quiet, lost = (world.machines[index] for index in seats(world)[0])
+    status = status_in(world, me.spec.index)
+    nodes = [
+        msgspec.structs.replace(one, state="left", k3s="unknown") if one.id == quiet.node else one
+        for one in status.nodes
+    ]
+    status = msgspec.structs.replace(status, nodes=tuple(nodes))
+    found = forecast(node_in(world, me.spec.index), status, Supposed(lose=frozenset({lost.node})))
+    assert found.answer == (
+        "the cluster may stop: 1 of 3 servers is known to work, and 2 are needed; "
+        f"k3s on {quiet.facts.name} is not seen"
+    )

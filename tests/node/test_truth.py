@@ -239,3 +239,32 @@ def test_a_machine_that_is_off_over_the_weekend_is_named_all_the_time(machines: 
 def test_seats_of_the_scene_are_those_of_the_plan() -> None:
     scene = Scene()
     assert sorted(scene.servers()) == seats(scene.world)[0]
+
+
+def test_a_removed_server_that_is_back_is_promised_no_seat_and_all_say_how_it_gets_one() -> None:
+    scene = Scene(machines=3)
+    back, here, other = scene.servers()
+    scene.switch_off(back)
+    scene.remove(back)
+    scene.run(200.0, check=False)
+    scene.switch_on(back)
+    scene.run(200.0, check=False)
+    name, node = scene.name(back), node_in(scene.world, here)
+    status, advice = status_in(scene.world, here), f"`meshd node remove {name} --undo`"
+    assert sorted(scene.servers()) == sorted((here, other))
+    assert status.cluster.spares == ()
+    assert status.repair is not None
+    assert advice in (status.repair.waiting_for or "")
+    grown = forecast(node, status, Supposed(control_plane=3))
+    (shown,) = [one for one in grown.nodes if one.name == name]
+    assert (grown.works, shown.then) == (False, "worker")
+    assert advice in (shown.unfit or "")
+    told = explain(
+        node, Given(now=scene.world.timeline.now, wall_ms=status.at_ms), "role", shown.id
+    )
+    assert advice in " ".join(one.text for one in told.causes)
+
+    etcd = scene.world.machines[here].k3s.data
+    etcd.charter, etcd.version = msgspec.structs.replace(etcd.charter, barred=()), etcd.version + 1
+    scene.run(300.0, check=False)
+    assert len(list(scene.servers())) == 3
