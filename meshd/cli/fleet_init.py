@@ -63,7 +63,7 @@ def init(
         chosen = _chosen(given, shops, folder) if new else None
         made = create_all(path, _drafts(file, new, chosen)) if chosen else []
         for name in made:
-            click.echo(path / name)
+            click.echo(os.fsencode(path / name))
         _hint(f"{path}: {len(made):,} new, {len(shops) - len(made):,} kept")
         if made and chosen:
             _hint(_described(chosen))

@@ -55,7 +55,8 @@ def look_into(folder: Path) -> dict[str, Choices | None]:
         raise MeshdError("MESH-7102", f"{folder} cannot be read: {error.strerror}") from None
     found: dict[str, Choices | None] = {}
     for path in paths:
-        slug, *endings = unicodedata.normalize("NFC", path.name.casefold()).split(".")
+        name = os.fsencode(path.name).decode(errors="replace")
+        slug, *endings = unicodedata.normalize("NFC", name.casefold()).split(".")
         if slug and {"yaml", "yml"} & set(endings):
             found[slug] = found.get(slug) or _choices(path)
     return found
@@ -97,7 +98,8 @@ def create_all(folder: Path, texts: Mapping[str, str]) -> list[str]:
                 for left in folder.glob(f"{_UNFINISHED}*"):
                     left.unlink()
             _create(folder / SCHEMA_FILE_NAME, json.dumps(json_schema(), indent=2) + "\n")
-            named = {f"{slug}.yaml": text for slug, text in texts.items()}
+            # In UTF-8 whatever the locale: under another name a shop would get a second token.
+            named = {os.fsdecode(f"{slug}.yaml".encode()): text for slug, text in texts.items()}
             made = [name for name, text in named.items() if _create(folder / name, text)]
             os.fsync(handle)
         finally:

@@ -119,3 +119,13 @@ def test_a_crash_leaves_no_half_file_and_the_next_run_finishes() -> None:
     assert create_all(Path("shops"), {"a": "second", "b": "second"}) == ["b.yaml"]
     assert files() == {"a.yaml": b"first", "b.yaml": b"second"}
     assert not [name for name in os.listdir("shops") if name.startswith(".")]  # noqa: PTH208
+
+
+def test_a_file_has_the_same_name_in_each_locale() -> None:
+    run("name\n東京\n", "--report-to", "none")
+    Path("shops.csv").write_text("name\n東京\n大阪\n", encoding="utf-8")
+    ascii_only = {**os.environ, "LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
+    command = [sys.executable, "-m", "meshd.cli", "fleet", "init", "shops.csv"]
+    ran = subprocess.run(command, env=ascii_only, capture_output=True, check=True)
+    assert ran.stdout.decode() == "shops/大阪.yaml\n"
+    assert b"not in the list" not in ran.stderr
