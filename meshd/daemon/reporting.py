@@ -22,9 +22,10 @@ import trio
 from cryptography import x509
 
 from ledger import Moment
-from meshd.config import Settings
+from meshd.config import Settings, secrets_of
 from meshd.k3s.environment import combined, read_surrounding
 from meshd.k3s.paths import K3sPaths
+from meshd.observe.redaction import Redaction
 from meshd.report import NUMBER_MAX, ROUTE, Answer, Json, Signer, one_line, pack, report_of
 from meshd.times import length
 from roles import Finding
@@ -85,6 +86,9 @@ class Reporter:
         self._read_moment = read_moment
         self._paths = paths or K3sPaths()
         self._client: httpx.AsyncClient | None = None
+        self._redaction = Redaction()
+        for secret in secrets_of(settings):
+            self._redaction.hide(secret)
         self._number = 0
         self._known_as = b""  # The key that the server took last.
         self._failing: tuple[float, str] | None = None  # Since when, and why last.
@@ -138,8 +142,9 @@ class Reporter:
         signer = Signer(secrets, host=self._host, join=self._join)
         self._number = max(self._number + 1, self._read_moment().wall_ms)
         backup_ms, end_ms = await trio.to_thread.run_sync(_look_at_k3s, self._paths)
+        told = self._without_secrets(picture)
         body = pack(
-            report_of(picture, number=self._number, backup_ms=backup_ms, certificate_end_ms=end_ms)
+            report_of(told, number=self._number, backup_ms=backup_ms, certificate_end_ms=end_ms)
         )
         headers = signer.headers(body, is_known=signer.public == self._known_as)
         answer = await self._post(body, headers, picture["nodes"][picture["by"]].get("role"))
@@ -149,6 +154,15 @@ class Reporter:
         if answer.again_s:  # If not, the number was too low.
             self.taken_ms = self._read_moment().wall_ms
         return answer.again_s
+
+    def _without_secrets(self, picture: Json) -> Json:
+        """Return a picture whose sentences are as the log would have them: some quote k3s."""
+        clean = self._redaction.value
+        nodes = {
+            name: one | {"waits": clean(one.get("waits"))} for name, one in picture["nodes"].items()
+        }
+        sentences = {name: clean(picture[name]) for name in ("headline", "health")}
+        return picture | sentences | {"nodes": nodes}
 
     async def _post(self, body: bytes, headers: Mapping[str, str], role: str | None) -> Answer:
         try:

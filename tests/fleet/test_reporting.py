@@ -151,6 +151,16 @@ async def test_no_answer_ends_it(tmp_path: Path, autojump_clock: object, said: b
     assert "meshd-join" in machine.sent[-1][2]
 
 
+async def test_no_secret_leaves_in_a_sentence(tmp_path: Path, autojump_clock: object) -> None:
+    machine, said = Machine(tmp_path), f"k3s says: https://me:hunter2@proxy and {JOIN}"
+    machine.picture["headline"]["title"] = said
+    machine.picture["health"] = {"one": {"code": "MESH-5001", "severity": "error", "message": said}}
+    machine.picture["nodes"][machine.picture["by"]]["waits"] = {"for": said}
+    await machine.reports(1, lambda: TAKEN)
+    text = repr(machine.sent[0][1])
+    assert (text.count("k3s says"), "hunter2" in text, JOIN in text) == (3, False, False)
+
+
 async def test_after_a_clock_went_back_it_goes_on_where_the_server_says(
     tmp_path: Path, autojump_clock: object
 ) -> None:
