@@ -10,7 +10,7 @@ import gzip
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 from dataclasses import dataclass
-from functools import partial
+from functools import cache, partial
 
 import msgspec
 import trio
@@ -31,7 +31,6 @@ from meshd.page import HEADERS
 from meshd.report import NAME_MAX, PACKED_MAX_BYTES, ROUTE, Refused, sender_of, unpack
 
 COOKIE = "meshd-fleet"
-BODY_WITHIN_S = 30.0
 CHANGES_SHOWN = 30
 
 _JSON = "application/json"
@@ -59,7 +58,7 @@ def build_app(served: Served) -> Starlette:
         "/page/found": _found,
         "/page/shop": _shop,
     }
-    return Starlette(
+    app = Starlette(
         routes=[
             Route(f"/{ROUTE}", partial(_report, served), methods=["POST"]),
             Route("/", _page),
@@ -69,6 +68,8 @@ def build_app(served: Served) -> Starlette:
             *(Route(path, partial(_inside, one, served)) for path, one in inside.items()),
         ]
     )
+    app.router.redirect_slashes = False  # Behind a proxy it does not know its own address.
+    return app
 
 
 async def _report(served: Served, request: Request) -> Response:
@@ -91,20 +92,19 @@ async def _body(request: Request) -> bytes:
         raise too_long
     body = bytearray()
     try:
-        with trio.fail_after(BODY_WITHIN_S):
-            async with aclosing(request.stream()) as parts:
-                async for part in parts:
-                    body += part
-                    if len(body) > PACKED_MAX_BYTES:
-                        raise too_long
-    except (ClientDisconnect, trio.TooSlowError):
+        async with aclosing(request.stream()) as parts:
+            async for part in parts:
+                body += part
+                if len(body) > PACKED_MAX_BYTES:
+                    raise too_long
+    except ClientDisconnect:
         raise Refused(400, "the report was cut short") from None
     return bytes(body)
 
 
 async def _page(request: Request) -> Response:
     """Give the page to anybody: it is the same everywhere, and asks for what it shows."""
-    return _answer(request, document().encode(), "text/html")
+    return _answer(request, document().encode(), "text/html", _packed_once)
 
 
 async def _healthz(_: Request) -> Response:
@@ -174,11 +174,19 @@ def _json(request: Request, value: object) -> Response:
     return _answer(request, msgspec.json.encode(value), _JSON)
 
 
-def _answer(request: Request, body: bytes, kind: str) -> Response:
+def _packed(body: bytes) -> bytes:
+    return gzip.compress(body, 9 if len(body) < 100_000 else 1)
+
+
+_packed_once = cache(_packed)
+
+
+def _answer(
+    request: Request, body: bytes, kind: str, pack: Callable[[bytes], bytes] = _packed
+) -> Response:
     if "gzip" not in request.headers.get("accept-encoding", ""):
         return Response(body, headers=HEADERS, media_type=kind)
-    packed = gzip.compress(body, 9 if len(body) < 100_000 else 1)
-    return Response(packed, headers=HEADERS | {"Content-Encoding": "gzip"}, media_type=kind)
+    return Response(pack(body), headers=HEADERS | {"Content-Encoding": "gzip"}, media_type=kind)
 
 
 def _error(status: int, why: str) -> Response:

@@ -1,13 +1,12 @@
 """Runs the server of all shops: it listens, notices silence, and keeps its file up to date.
 
-Invariant: once it listens, no fault of the disk, the list or the certificate ends it. It goes on
-with what it has, and says so in its log and on its page.
+Invariant: once it listens, no connection ends it, and no fault of the disk, the list or the
+certificate. It goes on with what it has, and says so in its log and on its page.
 """
 
 from __future__ import annotations
 
 import fcntl
-import logging
 import os
 import resource
 import signal
@@ -19,13 +18,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 import trio
-from hypercorn.config import Config, Sockets
-from hypercorn.trio.run import worker_serve
-from hypercorn.utils import wrap_app
 from structlog.typing import FilteringBoundLogger
 
 from meshd.errors import MeshdError, in_words
 from meshd.fleet.access import read_access, settle_access
+from meshd.fleet.connection import answer_all
 from meshd.fleet.messages import Telling, keep_told
 from meshd.fleet.routes import Served, build_app
 from meshd.fleet.shops import LIST_SIZE_MAX_BYTES, ShopList, read_shops
@@ -38,9 +35,6 @@ PRUNE_EVERY_S = 3600.0
 
 BACKLOG = 4096
 """After an outage all shops come back at once, and one that is turned away waits for minutes."""
-
-KEEP_ALIVE_S = 100
-"""A shop that reports each minute keeps its connection: a new one costs more than its report."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +82,7 @@ class Server:
         log.info("listening", text=f"at {self.listens_at}", shops=len(self.served.fleet.shops))
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._answer)
+                nursery.start_soon(self._answer, log)
                 nursery.start_soon(self._watch_shops)
                 nursery.start_soon(self._keep_files, log)
                 served, telling = self.served, self._options.telling
@@ -100,14 +94,19 @@ class Server:
             with self._noticing(log, "MESH-9002"):
                 self.served.store.save(list(fleet.shops.values()), fleet.unsaved()[1])
 
-    async def _answer(self) -> None:
-        config = _Config(self._tls)
-        config.errorlog, config.loglevel = logging.getLogger("hypercorn"), "ERROR"
-        config.keep_alive_timeout, config.graceful_timeout = KEEP_ALIVE_S, 0.2
-        config.include_server_header = config.include_date_header = False
-        app = wrap_app(build_app(self.served), config.wsgi_max_body_size, "asgi")  # type: ignore[arg-type]  # Starlette's ASGI types are wider.
-        secure, plain = ([self._sock], []) if self._tls else ([], [self._sock])
-        await worker_serve(app, config, sockets=Sockets(secure, plain, []))
+    async def _answer(self, log: FilteringBoundLogger) -> None:
+        app = build_app(self.served)
+
+        async def answer(stream: trio.abc.Stream) -> None:
+            if self._tls is not None:
+                stream = trio.SSLStream(stream, self._tls, server_side=True, https_compatible=True)
+            try:
+                await answer_all(app, stream)
+            except Exception as error:
+                log.error("answer_failed", exc_info=error)  # noqa: TRY400
+
+        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._sock))
+        await trio.serve_listeners(answer, [listener])
 
     async def _watch_shops(self) -> None:
         """Notice silence, also while the disk hangs."""
@@ -171,14 +170,6 @@ class Server:
             log.warning("server_troubled", code=error.code, text=text, fix=error.fix)
 
 
-class _Config(Config):
-    def __init__(self, tls: ssl.SSLContext | None) -> None:
-        self._tls = tls
-
-    def create_ssl_context(self) -> ssl.SSLContext | None:
-        return self._tls
-
-
 @contextmanager
 def opened(options: Options) -> Iterator[Server]:
     """Give a server that holds its folder and its port.
@@ -219,7 +210,7 @@ def _listen(host: str, port: int) -> socket.socket:
             (host, port), family=family, backlog=BACKLOG, dualstack_ipv6=host == "::"
         )
     except (OSError, ValueError) as error:
-        cause = os.strerror(error.errno) if getattr(error, "errno", 0) else str(error)  # type: ignore[union-attr,arg-type]
+        cause = str(getattr(error, "strerror", error)).partition(" (while")[0]
         what = f"nothing can be served on {host}, port {port}"
         raise MeshdError("MESH-9007", what, cause=cause) from None
 

@@ -13,6 +13,7 @@ from typing import Any
 import httpx
 import structlog
 import trio
+from structlog.testing import LogCapture
 
 from meshd.fleet.access import Access, read_access
 from meshd.fleet.serve import Options, Server, opened
@@ -46,7 +47,8 @@ class Running:
 @asynccontextmanager
 async def running(folder: Path, **options: Any) -> AsyncIterator[Running]:
     """Give a server on a free port."""
-    log = structlog.wrap_logger(structlog.ReturnLogger())
+    logged = LogCapture()
+    log = structlog.wrap_logger(structlog.ReturnLogger(), processors=[logged])
     with opened(Options(folder=folder, host="127.0.0.1", port=0, **options)) as server:
         web = httpx.AsyncClient(
             base_url=server.listens_at,
@@ -59,6 +61,7 @@ async def running(folder: Path, **options: Any) -> AsyncIterator[Running]:
             yield Running(server, web)
             await web.aclose()
             nursery.cancel_scope.cancel()
+    assert [one for one in logged.entries if one["log_level"] == "error"] == []
 
 
 async def until(holds: Callable[[], object]) -> None:

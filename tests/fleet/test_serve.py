@@ -6,17 +6,19 @@ import gzip
 import json
 import sqlite3
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
 import trio
+from trio.testing import memory_stream_pair
 
 from meshd.errors import MeshdError
 from meshd.fleet import serve
 from meshd.fleet.access import PASS_VALID_MS, renew
+from meshd.fleet.connection import KEEP_ALIVE_S, answer_all
 from meshd.fleet.routes import COOKIE, build_app
 from meshd.fleet.serve import Options, opened
 from meshd.fleet.state import DAY_MS, Change
@@ -289,3 +291,44 @@ def test_what_keeps_it_from_starting_is_named_and_no_file_is_harmed(tmp_path: Pa
     file.write_bytes(b"no database" * 500)
     assert code_of(tmp_path) == "MESH-9002"
     assert file.read_bytes() == b"no database" * 500
+
+
+H2 = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+UPGRADE = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: Upgrade\r\nUpgrade: "
+NO_REQUESTS = (
+    b"\x16\x03\x01\x00\x05hello",
+    b"GET /\xff%ff HTTP/1.1\r\nHost: \xff\r\nCookie: meshd-fleet=\xff\r\n\r\n",
+    b"POST /v1/report HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\nhalf",
+    b"HEAD / HTTP/1.1\r\nHost: x\r\n\r\nGET /healthz/ HTTP/1.0\r\n\r\n",
+    b"GET /healthz HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
+    b"POST /v1/report HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n",
+    b"CONNECT x:1 HTTP/1.1\r\nHost: x\r\n\r\n",
+    UPGRADE + b"websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: x\r\n\r\nmore",
+    UPGRADE + b"h2c\r\nHTTP2-Settings: \xff\r\n\r\n",
+    H2 + b"\0\0\x09\1\5\0\0\0\1\x82\x86\x04\x02/\xff\x01\x01x",  # A path that is not ASCII.
+    H2 + b"\xff" * 50,
+)
+
+
+async def test_no_connection_ends_the_server(tmp_path: Path) -> None:
+    async with running(tmp_path) as it:
+        for sent in NO_REQUESTS:
+            async with await trio.open_tcp_stream("127.0.0.1", it.web.base_url.port) as stream:
+                await stream.send_all(sent)
+                await stream.send_eof()
+                with trio.fail_after(PATIENCE_S), suppress(trio.BrokenResourceError):
+                    _ = [part async for part in stream]
+        assert (await it.hears(LEEDS)).status_code == 200
+
+
+@pytest.mark.parametrize("sent", [b"", b"GET / HT", NO_REQUESTS[2]], ids=len)
+async def test_a_client_that_stalls_is_left(sent: bytes, autojump_clock: object) -> None:
+    async def app(_scope: Any, receive: Any, _send: Any) -> None:
+        while (await receive()).get("more_body"):
+            pass
+
+    client, server = memory_stream_pair()
+    await client.send_all(sent)
+    began = trio.current_time()
+    await answer_all(app, server)
+    assert 0 < trio.current_time() - began <= KEEP_ALIVE_S

@@ -1,0 +1,95 @@
+"""One connection to the server of all shops: HTTP/1.1, one request after the other.
+
+This server faces the internet. Hypercorn would also speak WebSocket and HTTP/2 there, and one
+malformed upgrade ends all of it. Invariant: a connection is one task with a deadline, so nothing
+that a client sends or withholds outlasts it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from http import HTTPStatus
+from urllib.parse import unquote
+
+import h11
+import trio
+from starlette.types import ASGIApp, Message
+
+KEEP_ALIVE_S = 100.0
+"""A shop that reports each minute keeps its connection: a new one costs more than its report."""
+
+ANSWERED_WITHIN_S = 60.0
+LINGERS_S = 1.0
+
+_PART_BYTES = 16 * 1024
+_LINGERS_FOR_PARTS = 16
+
+
+async def answer_all(app: ASGIApp, stream: trio.abc.Stream) -> None:
+    """Answer a client's requests until it leaves, errs or takes too long."""
+    connection = _Connection(stream)
+    with suppress(trio.BrokenResourceError, trio.TooSlowError, h11.RemoteProtocolError):
+        while await connection.answer(app):
+            pass
+        with trio.fail_after(LINGERS_S):  # Closing with unread bytes would destroy the answer.
+            for _ in range(_LINGERS_FOR_PARTS):
+                if not await stream.receive_some(_PART_BYTES):
+                    break
+
+
+class _Connection:
+    def __init__(self, stream: trio.abc.Stream) -> None:
+        self._stream = stream
+        self._http = h11.Connection(h11.SERVER)
+        self._is_head = False
+        self._unsent = b""
+
+    async def answer(self, app: ASGIApp) -> bool:
+        """Answer the next request; return whether another may follow."""
+        with trio.fail_after(KEEP_ALIVE_S):
+            request = await self._next()
+        if not isinstance(request, h11.Request):
+            return False
+        path, _, query = request.target.partition(b"?")
+        scope = {
+            "type": "http",
+            "method": request.method.decode(),
+            "path": unquote(path.decode("latin-1")),
+            "query_string": query,
+            "headers": list(request.headers),
+        }
+        self._is_head = request.method == b"HEAD"
+        with trio.fail_after(ANSWERED_WITHIN_S):
+            await app(scope, self._receive, self._send)
+        if self._http.their_state is h11.SEND_BODY:  # Nobody reads the empty body of a GET.
+            self._http.next_event()
+        if (self._http.our_state, self._http.their_state) != (h11.DONE, h11.DONE):
+            return False
+        self._http.start_next_cycle()
+        return True
+
+    async def _next(self) -> object:
+        while (event := self._http.next_event()) is h11.NEED_DATA:
+            self._http.receive_data(bytes(await self._stream.receive_some(_PART_BYTES)))
+        return event
+
+    async def _receive(self) -> Message:
+        try:
+            event = await self._next()
+        except (h11.RemoteProtocolError, trio.BrokenResourceError):
+            return {"type": "http.disconnect"}
+        if isinstance(event, h11.Data):
+            return {"type": "http.request", "body": event.data, "more_body": True}
+        return {"type": "http.request"}
+
+    async def _send(self, message: Message) -> None:
+        """Take the head of an answer, then its whole body, and send them as one."""
+        if message["type"] == "http.response.start":
+            status, headers = HTTPStatus(message["status"]), message["headers"]
+            head = h11.Response(status_code=status, reason=status.phrase, headers=headers)
+            self._unsent = self._http.send(head)
+            return
+        assert not message.get("more_body")
+        body = self._http.send(h11.Data(data=b"" if self._is_head else message["body"]))
+        whole, self._unsent = self._unsent + body + self._http.send(h11.EndOfMessage()), b""
+        await self._stream.send_all(whole)
