@@ -201,7 +201,7 @@ def report_address(tree: Tree) -> str:
         parts = urlsplit(found)
         has_host = bool(parts.hostname) and parts.port != 0
     except ValueError:
-        has_host = False
+        raise Unfit("is not such an address", fix) from None
     if not (has_host and _REPORT_ADDRESS.fullmatch(found)):
         raise Unfit("is not such an address", fix)
     if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
