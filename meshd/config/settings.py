@@ -193,7 +193,7 @@ def _without_effect_on_kubevip(vip: KubeVip, checked: Checked) -> Iterator[Flaw]
             "MESH-1028",
             "p2p.meshd.sites: spread has no effect: all servers must be on the LAN that has "
             "kubevip.eip",
-            "remove kubevip.eip to spread the servers, or p2p.meshd.sites to keep the address",
+            "remove it; servers can only be spread without a virtual address",
         )
     if _takes_services_of_k3s(checked):
         yield checked.about(

@@ -54,6 +54,7 @@ MISTAKES: dict[str, tuple[str, dict[str, Any]]] = {
         {"kubevip.image": "ghcr.io/kube-vip/kube-vip:v1.0.0", "kubevip.version": "v1.0.1"},
     ),
     "servers without pods": ("MESH-6022", {"k3s.args": ["--disable-agent"]}),
+    "a spread beside an address": ("MESH-1028", {"p2p.meshd.sites": "spread"}),
 }
 
 
