@@ -66,7 +66,7 @@ async def keep_told(
             if not teller.is_mute:  # Then the watchdog is the only way left to reach somebody.
                 why = await trio.to_thread.run_sync(_ping, telling.alive, abandon_on_cancel=True)
                 if why is not None:
-                    _warn(log, MeshdError("MESH-7113", f"the address of --alive {why}"))
+                    _warn(log, MeshdError("MESH-7113", f"the watchdog {why}"))
             await trio.sleep(ALIVE_EVERY_S)
         await trio.sleep_forever()
 
