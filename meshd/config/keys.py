@@ -12,12 +12,19 @@ from meshd.config.values import Reader
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
-Discovery = Literal["lan", "seeds", "dht"]
+Discovery = Literal["lan", "seeds", "dht", "https"]
 
 SECTIONS = ("p2p", "kubevip", "k3s", "k3s-agent")
 """What meshd reads at the top of a file."""
 
 LISTEN_DEFAULT = ("/ip4/0.0.0.0/tcp/7946", "/ip6/::/tcp/7946")
+
+DHT_NODES_DEFAULT = (
+    "dht.libtorrent.org:25401",
+    "dht.transmissionbt.com:6881",
+    "router.bt.ouinet.work:6881",
+)
+"""Run by libtorrent's author, by Transmission and by eQualitie (qBittorrent, #24296)."""
 
 _number = count()
 

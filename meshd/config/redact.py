@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Iterator
 from dataclasses import replace
+from urllib.parse import unquote, urlsplit
 
 from meshd.config.age import looks_private
 from meshd.config.check import Checked
@@ -38,6 +39,10 @@ def secrets_of(settings: Settings) -> Iterator[str | bytes]:
     yield from settings.network.hidden
     if settings.report_to is not None:
         yield settings.report_to.partition("#")[2]
+    if settings.meeting_url is not None:
+        parts = urlsplit(settings.meeting_url)
+        password = parts.password or ""
+        yield from filter(None, (settings.meeting_url, password, unquote(password), parts.query))
     for name, value in (*settings.k3s.env, *settings.k3s_agent.env):
         if _SECRET_NAME.search(name):
             yield value

@@ -21,7 +21,7 @@ from typing import Any, Literal
 
 from meshd.config import kubevip, values
 from meshd.config.findings import Flaw
-from meshd.config.keys import LISTEN_DEFAULT, Discovery, Key, keys_in, setting
+from meshd.config.keys import DHT_NODES_DEFAULT, LISTEN_DEFAULT, Discovery, Key, keys_in, setting
 from meshd.config.ranges import OVERLAY_RANGE, Range
 from meshd.k3s_flags import critical_settings
 from roles import Bounds, RoleWish
@@ -49,15 +49,12 @@ _LOG_LEVELS: dict[str, LogLevel] = {
     "fatal": "error",
     "panic": "error",
 }
-_DISCOVERY: dict[str, Discovery] = {"lan": "lan", "seeds": "seeds", "dht": "dht"}
+_DISCOVERY: dict[str, Discovery] = {"lan": "lan", "seeds": "seeds", "dht": "dht", "https": "https"}
 _SITES: dict[str, Sites] = {"together": "together", "spread": "spread"}
 _RELAY_SERVICE: dict[str, RelayService] = {"auto": "auto", "always": "always", "never": "never"}
 
 KAIROS_NETWORK_ID = "kairos"
 """Kairos' default for `p2p.network_id`; it means the token's own network."""
-
-NO_DHT = "this version does not look for machines in the public DHT"
-SEEDS_INSTEAD = "name a machine that the others can connect to at p2p.meshd.seeds"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -107,10 +104,7 @@ class Settings:
     DISABLE_DHT = Key(
         "p2p.disable_dht",
         values.flag,
-        "Kairos' switch for the public DHT.",
-        no_effect=NO_DHT,
-        harmless=(True,),
-        fix=SEEDS_INSTEAD,
+        "If true, no DHT is asked, whatever `p2p.meshd.discovery` says. False has no effect.",
     )
     LOGLEVEL = Key(
         "p2p.loglevel",
@@ -198,8 +192,30 @@ class Settings:
         "p2p.meshd.discovery",
         values.list_of(values.choice(_DISCOVERY)),
         "How to look for other machines. With `[lan]`, nothing is sent beyond this machine's own "
-        "subnets. `dht` has no effect yet.",
+        "subnets. `dht` finds other sites through BitTorrent's public DHT, `https` through "
+        "`p2p.meshd.meeting_url` (docs/explanation/networks.md).",
         default=("lan", "seeds"),
+    )
+    dht_nodes: tuple[str, ...] = setting(
+        "p2p.meshd.dht_nodes",
+        values.list_of(values.host_and_port, unique=True),
+        "The nodes of the DHT to ask first. Name your own, and the public ones are never asked.",
+        default=DHT_NODES_DEFAULT,
+    )
+    meeting_url: str | None = setting(
+        "p2p.meshd.meeting_url",
+        values.folder_address,
+        "A folder in which all machines may GET and PUT small files, such as one of WebDAV. They "
+        "find each other there if `p2p.meshd.discovery` has `https`.",
+        default=None,
+        secret=True,
+    )
+    open_port: bool = setting(
+        "p2p.meshd.open_port",
+        values.flag,
+        "Ask the router to let other sites call this machine, by PCP, NAT-PMP or UPnP. It needs "
+        "`dht` or `https` in `p2p.meshd.discovery`.",
+        default=False,
     )
     interface: str | None = setting(
         "p2p.meshd.interface",

@@ -19,8 +19,6 @@ from meshd.config.naming import derive, network_id_from
 from meshd.config.schema import (
     KAIROS_NETWORK_ID,
     KEYS,
-    NO_DHT,
-    SEEDS_INSTEAD,
     K3sArguments,
     KubeVip,
     Network,
@@ -70,6 +68,7 @@ def inconsistencies(checked: Checked) -> tuple[Flaw, ...]:
     return (
         *(*_unsupported(checked), *_contradictions_of_kubevip(checked), *_reserved(checked)),
         *(*unusable_args(checked), *unlike_ranges(checked), *misplaced_dns(checked)),
+        *_lacks_of_discovery(checked),
     )
 
 
@@ -166,13 +165,7 @@ def _variables(section: str, checked: Checked) -> tuple[tuple[str, str], ...]:
 
 def _without_effect(settings: Settings, checked: Checked) -> Iterator[Flaw]:
     """Yield a warning for each thing that the files ask for without effect."""
-    if "dht" in settings.discovery:
-        yield checked.about(
-            "p2p.meshd.discovery",
-            "MESH-1028",
-            f"dht in p2p.meshd.discovery has no effect: {NO_DHT}",
-            SEEDS_INSTEAD,
-        )
+    yield from _without_effect_on_discovery(settings, checked)
     if settings.kubevip is not None:
         yield from _without_effect_on_kubevip(settings.kubevip, checked)
         return
@@ -184,6 +177,31 @@ def _without_effect(settings: Settings, checked: Checked) -> Iterator[Flaw]:
             text="the file does not say whether k3s uses the overlay network (p2p.vpn), so "
             "the cluster forms on the LAN",
         )
+
+
+def _without_effect_on_discovery(settings: Settings, checked: Checked) -> Iterator[Flaw]:
+    is_disabled = checked.get(Settings.DISABLE_DHT)
+    if is_disabled and "dht" in settings.discovery:
+        text = "dht in p2p.meshd.discovery has no effect: p2p.disable_dht is true"
+        yield checked.about("p2p.meshd.discovery", "MESH-1028", text, "remove one of the two")
+    for path, is_asked, ways in (
+        ("p2p.disable_dht", is_disabled is False, ("dht",)),
+        ("p2p.meshd.dht_nodes", "p2p.meshd.dht_nodes" in checked.values, ("dht",)),
+        ("p2p.meshd.meeting_url", settings.meeting_url is not None, ("https",)),
+        ("p2p.meshd.open_port", settings.open_port, ("dht", "https")),
+    ):
+        if is_asked and not set(ways) & set(settings.discovery):
+            text = f"{path} has no effect: p2p.meshd.discovery does not have {' or '.join(ways)}"
+            fix = f"remove it, or write p2p.meshd.discovery: [lan, seeds, {ways[0]}]"
+            yield checked.about(path, "MESH-1028", text, fix)
+
+
+def _lacks_of_discovery(checked: Checked) -> Iterator[Flaw]:
+    """Yield an error if machines are to meet at a folder, and none is named."""
+    ways = checked.get(KEYS["p2p.meshd.discovery"]) or ()
+    if "https" in ways and checked.get(KEYS["p2p.meshd.meeting_url"]) is None:
+        text = "p2p.meshd.discovery has https, but p2p.meshd.meeting_url is not set"
+        yield checked.about("p2p.meshd.discovery", "MESH-1080", text)
 
 
 def _without_effect_on_kubevip(vip: KubeVip, checked: Checked) -> Iterator[Flaw]:

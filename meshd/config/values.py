@@ -45,6 +45,8 @@ _INTERFACE = re.compile(r"[^/\s]{1,15}")  # Linux, net/core/dev.c: dev_valid_nam
 _NODE_NAME = re.compile(r"(?=.{1,253}$)[A-Za-z0-9]([-A-Za-z0-9.]*[A-Za-z0-9])?")  # RFC 1123.
 _REPORT_ADDRESS = re.compile(r"https?://[!-\"$->A-~]{1,2000}#[-\w]{12,128}", re.ASCII)
 _LOOPBACK = ("localhost", "127.0.0.1", "::1")
+_FOLDER_ADDRESS = re.compile(r"https://[!-\"$-~]{1,2000}")
+_HOST_AND_PORT = re.compile(r"(\[[0-9A-Fa-f.]*:[0-9A-Fa-f:.]+\]|[^:/\[\]]+):([1-9][0-9]{0,4})")
 _VARIABLE = re.compile(r"[^\s=\0]+")
 _PLAIN_WORDS = re.compile(r"[!#-&(-\[\]-~ \t\r\n]*")  # ASCII without quotation marks and backslash.
 _RATE = re.compile(r"([1-9][0-9]{0,5})([kMG])bit")
@@ -207,6 +209,41 @@ def report_address(tree: Tree) -> str:
     if parts.scheme == "http" and parts.hostname not in _LOOPBACK:
         raise Unfit("is not encrypted", fix)
     return found
+
+
+@reader("an address such as https://user:password@dav.example.com/meshd/", {"type": "string"})
+def folder_address(tree: Tree) -> str:
+    """Read the address of a folder on the web. It may hold secrets, so no message repeats it."""
+    fix = "write https://HOST/FOLDER/; in a password write %40 for @, %2F for / and %23 for #"
+    found = _scalar(tree, fix).text
+    try:
+        parts = urlsplit(found)
+        is_whole = bool(_FOLDER_ADDRESS.fullmatch(found)) and parts.port != 0
+        parse_tcp_address(
+            _multiaddr(parts.hostname or "", 443 if parts.port is None else parts.port)
+        )
+    except ValueError:
+        is_whole = False
+    if not is_whole:
+        raise Unfit("is not such an address", fix)
+    return found
+
+
+@reader("a name or address with a port, such as dht.example.com:6881", {"type": "string"})
+def host_and_port(tree: Tree) -> str:
+    """Read `HOST:PORT`, with an IPv6 address in brackets."""
+    fix = "write HOST:PORT, such as dht.example.com:6881, 192.0.2.7:6881 or '[2001:db8::7]:6881'"
+    found = _HOST_AND_PORT.fullmatch(_scalar(tree, fix).text)
+    try:
+        address = parse_tcp_address(_multiaddr(found[1].strip("[]"), found[2]) if found else "")
+    except ValueError:
+        raise Unfit(_found(tree), fix) from None
+    host = f"[{address.host}]" if address.kind == "ip6" else address.host
+    return f"{host}:{address.port}"
+
+
+def _multiaddr(host: str, port: object) -> str:
+    return f"/{'ip6' if ':' in host else 'dns'}/{host}/tcp/{port}"
 
 
 @reader("the name of a network interface", {"type": "string", "pattern": r"^[^/\s]{0,15}$"})

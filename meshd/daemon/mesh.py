@@ -2,22 +2,31 @@
 
 from __future__ import annotations
 
+import os
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 import trio
 from structlog.typing import FilteringBoundLogger
 
+from ledger import NodeId
 from meshd.config import Settings
 from meshd.errors import MeshdError
 from meshd.host.clock import read_moment
 from meshd.identity import Identity
+from meshd.k3s.environment import combined, read_surrounding
 from meshd.k3s.stages import Tell
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.keyring import Keyring
+from meshd.mesh.mainline import first_nodes
+from meshd.mesh.other_sites import Afar, Company
 from meshd.mesh.relay import Relay
 from meshd.metrics import Tally
+from meshd.node import Node
 from meshd.storage import SqliteStore
+from roles.roll import FOLLOWED
 
 FULL_TOLD_S = 600.0
 """Between two events of a relay that stays full."""
@@ -45,7 +54,56 @@ def mesh_of(
         log=partial(_log_of_mesh, log),
         relay_service=settings.relay_service,
         relay_rate_bytes_per_s=settings.relay_rate_bytes_per_s,
+        afar=afar_of(settings, store.sites_file),
     )
+
+
+def afar_of(settings: Settings, file: Path) -> Afar:
+    """Return how other sites are looked for; nothing that the files do not ask for."""
+    first = first_nodes(settings)
+    url = settings.meeting_url if "https" in settings.discovery else None
+    of_k3s = (dict(settings.k3s_agent.env), dict(settings.k3s.env))
+    variables = combined([read_surrounding(os.environ), *of_k3s]) if url else {}
+    return Afar(
+        dht_nodes=first,
+        url=url,
+        proxy=_proxy(url, variables) if url else None,
+        variables=variables,
+        opens_port=settings.open_port and bool(first or url),
+        file=file,
+    )
+
+
+def _proxy(url: str, variables: Mapping[str, str]) -> str | None:
+    from meshd.daemon.reporting import proxy_for  # noqa: PLC0415  (httpx takes long to load)
+
+    return proxy_for(url, variables)
+
+
+def company_of(node: Node) -> Company:
+    """Return what the mesh has to know of the others, to look for those at other sites."""
+    directory, plan = node.directory, node.standing.plan
+    present = directory.present()
+    seats = {seat.node for seat in plan.seats} if plan is not None else set()
+    away = [one.node for one in directory if one.node not in present and not one.is_outside]
+    behind: list[NodeId] = []
+    if node.roll is not None and node.me in seats:
+        behind = [one for one in away if node.roll.names(one) and not _follows(node, one)]
+    # It takes most servers to replace the token.
+    may_have_missed = node.standing.formed and 2 * len(seats & present) <= len(seats)
+    return Company(
+        present=present,
+        is_waiting=not node.standing.formed or not seats <= present,
+        behind=tuple(behind),
+        ahead=tuple(sorted(away, key=lambda one: one not in seats)) if may_have_missed else (),
+        names={one: directory.name(one) for one in away},
+    )
+
+
+def _follows(node: Node, other: NodeId) -> bool:
+    """Whether another node has said that it follows the same roll."""
+    said = node.replica.get(f"node/{other}/{FOLLOWED}")
+    return node.roll is not None and any(one.value == node.roll.digest for one in said)
 
 
 async def follow_relay(relay: Relay, tally: Tally, tell: Tell) -> None:

@@ -205,6 +205,18 @@ class AddressBook:
             for entry in self
         )
 
+    def keys_with(self, peer: NodeId, host: str, port: int) -> list[str]:
+        """Return under which keys `peer` is dialled at an address."""
+        return [
+            key
+            for key, entry in self._entries.items()
+            if entry.node == peer and any((a.host, a.port) == (host, port) for a in entry.addresses)
+        ]
+
+    def beside(self) -> set[NodeId]:
+        """Return the peers whose beacons were ever heard."""
+        return {one.node for one in self._entries.values() if one.node and "beacon" in one.ways}
+
     def failing(self, peer: NodeId) -> bool:
         """Whether the last dials to `peer` failed."""
         return peer in self._entries and self._entries[peer].failing

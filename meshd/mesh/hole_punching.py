@@ -17,14 +17,14 @@ from __future__ import annotations
 import socket
 from collections import Counter
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import AbstractContextManager, ExitStack
 from typing import Self
 
 import trio
 
 from ledger import NodeId
 from meshd.mesh.connection_limits import counted
-from meshd.mesh.endpoints import NOWHERE, SIZE, Endpoint
+from meshd.mesh.endpoints import NOWHERE, SIZE, Endpoint, OwnEnd
 from meshd.mesh.handshake import read_exactly
 from meshd.mesh.links import Links
 from meshd.mesh.sockets import tune
@@ -69,6 +69,7 @@ class HolePunching:
         self._take = take
         self._allowed = allowed
         self._may_dial = may_dial
+        self.seen_afar: list[OwnEnd] = []  # Where the DHT sees this node, if it is asked.
         self._busy: Counter[NodeId] = Counter()  # Peers with which a connection is being made.
 
     async def ask(self, peer: NodeId) -> None:
@@ -76,6 +77,10 @@ class HolePunching:
         if not self._busy[peer]:
             with counted(self._busy, peer):
                 await self._ask(peer)
+
+    def making(self, peer: NodeId) -> AbstractContextManager[None]:
+        """Return a time during which no connection is made here: another one is becoming a link."""
+        return counted(self._busy, peer)
 
     def _make_link(self, met: trio.SocketStream, peer: NodeId) -> None:
         made = ExitStack()
@@ -157,7 +162,7 @@ class HolePunching:
 
     def _outside(self) -> str | None:
         """Return at which address peers see a new socket of this node; None if ports change."""
-        seen = self._links.seen if self._allowed else []
+        seen = [*self._links.seen, *self.seen_afar] if self._allowed else []
         translated = [one for one in seen if one.here.host != one.there.host]
         return next((one.outside for one in translated or seen), None)
 

@@ -99,6 +99,15 @@ class Keyring(Sequence[NetworkKeys]):
         return self._secrets if is_whole else ()
 
     @property
+    def replacements(self) -> int:
+        """How often the token was replaced, as far as this node knows."""
+        return 0 if self._roll is None else self._roll.number
+
+    def stays(self, peer: NodeId, since: int) -> bool:
+        """Whether a node that belonged after that many replacements still does."""
+        return self._roll is None or since >= self._roll.number or self._roll.names(peer)
+
+    @property
     def is_guest(self) -> bool:
         """Whether this node has a token with limits, and was not given the newest secret yet."""
         return self._network.limits is not None

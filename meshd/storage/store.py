@@ -68,6 +68,7 @@ class SqliteStore:
         self._connection = connection
         self._reader = reader  # Its reads never wait for a commit (WAL).
         self._path = path
+        self.sites_file = path.with_name("sites.json")  # For the mesh; losing it costs time only.
         self.past = PastFile(path.with_name("past.db"))
         self._head = head_file(path.parent)
         self._shown = read_head(self._head)

@@ -136,6 +136,14 @@ def unknown_seed(bench: Bench) -> None:
     bench.sets(p2p={"meshd": {"seeds": ["/dns4/n1.example/tcp/7946"]}})
 
 
+def silent_dht(bench: Bench) -> None:
+    async def nobody(*_: object) -> bool:
+        return False
+
+    bench.patch.setattr(looks, "is_answering", nobody)
+    bench.sets(p2p={"meshd": {"discovery": ["lan", "dht"], "dht_nodes": ["127.0.0.1:6881"]}})
+
+
 def no_address(bench: Bench) -> None:
     bench.sees(checks, "read_address_problem", "no interface has an address (there are: eth0)")
     bench.sees(checks, "read_node_addresses", ())
@@ -232,6 +240,15 @@ def test_of_two_faults_the_one_that_the_other_depends_on_is_first(
     failed = [one["check"] for one in found["checks"] if one["status"] == "FAIL"]
     assert failed == ["disk", "k3s", "virtual address"]
     assert found["first"] == "disk"
+
+
+def test_without_a_daemon_it_says_that_no_node_of_the_dht_answers(
+    meshd: Meshd, bench: Bench
+) -> None:
+    assert "MESH-3360" not in {one["code"] for one in examined(meshd)["checks"]}
+    silent_dht(bench)
+    (row,) = (one for one in examined(meshd)["checks"] if one["code"] == "MESH-3360")
+    assert (row["check"], row["status"]) == ("other machines", "WARN")
 
 
 def test_a_machine_that_is_ready_lacks_only_its_daemon(meshd: Meshd, bench: Bench) -> None:

@@ -22,6 +22,7 @@ from meshd.mesh import LibP2PMesh
 from meshd.mesh.dialer import open_tcp
 from meshd.mesh.keyring import Keyring
 from meshd.mesh.libp2p.host import Connection, MeshHost
+from meshd.mesh.other_sites import Afar
 from tests.mesh.fake_mesh import FakeMesh, FakeNetwork
 from tests.patience import PATIENCE_S
 
@@ -152,6 +153,7 @@ class RealWorld:
         relay_service: RelayService = "always",
         relay_rate_bytes_per_s: int | None = None,
         network: Network | None = None,
+        afar: Afar | None = None,
     ) -> Station:
         key, network = private_key(name), network or network_of(secret)
         mesh = LibP2PMesh(
@@ -164,6 +166,7 @@ class RealWorld:
             seeds=seeds,
             relay_service=relay_service,
             relay_rate_bytes_per_s=relay_rate_bytes_per_s,
+            afar=afar,
         )
         prepare(mesh)
         station = Station(mesh, mesh.node_id)

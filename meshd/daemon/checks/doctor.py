@@ -45,6 +45,7 @@ from meshd.k3s.foreign import refuse_foreign
 from meshd.k3s.paths import K3sPaths
 from meshd.k3s.preparation import find_binary
 from meshd.k3s.state import frozen_address, in_formed_cluster
+from meshd.mesh.mainline import SILENCE, first_nodes, is_answering
 from meshd.mesh.sockets import refuse_taken
 from meshd.node.clocks import unset_clock
 from meshd.storage.opening import refused
@@ -155,6 +156,7 @@ async def examine_machine(
         else:
             notes.items.extend(unset_clock(wall_ms))
             nursery.start_soon(_look_alone, machine, assumed, answer, notes)
+            nursery.start_soon(_ask_the_dht, assumed, notes)
     own = read_node_addresses(wanted=assumed.interface, vip=assumed.vip)
     notes.say("address", "OK", f"{own[0].ip} on {own[0].interface}" if own else "none is needed")
     k3s = find_binary(machine.paths, machine.environment)
@@ -260,6 +262,12 @@ async def _look_alone(
         notes.say("virtual address", "SKIP", f"{vip} is on no network of this machine")
     notes.items.extend(checks.health(None))
     notes.say("ports of k3s", "OK", "k3s has them" if machine.has_begun else "they are free")
+
+
+async def _ask_the_dht(settings: Settings, notes: Notes) -> None:
+    """Ask the first nodes of the DHT, if the files want that; a daemon that runs says it itself."""
+    if (first := first_nodes(settings)) and not await is_answering(first, LOOK_S):
+        notes.items.append(SILENCE)
 
 
 async def _look_at_disk(machine: InspectedMachine, notes: Notes) -> None:

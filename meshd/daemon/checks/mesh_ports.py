@@ -15,6 +15,7 @@ import trio
 from meshd.config.multiaddress import TcpAddress
 from meshd.contracts import EventSink
 from meshd.daemon.drive import Driver
+from meshd.daemon.mesh import company_of
 from meshd.firewall import (
     MESH_PORT,
     PODS_DEFAULT,
@@ -88,7 +89,7 @@ class MeetingCheck:
 
 
 async def watch_meeting(driver: Driver[Node], mesh: LibP2PMesh, events: EventSink) -> None:
-    """Look every ten seconds and tell the node, until cancelled."""
+    """Tell the mesh which machines are missed, and the node every ten seconds why; for ever."""
 
     def is_alone() -> bool:
         node = driver.node
@@ -99,6 +100,7 @@ async def watch_meeting(driver: Driver[Node], mesh: LibP2PMesh, events: EventSin
         present = driver.node.directory.present()  # Others hear it: nothing is amiss.
         return {host for node, host in mesh.silent() if node not in present}
 
+    mesh.sites.read_company = lambda: company_of(driver.node)
     meeting = MeetingCheck(
         heard=mesh.out_of_reach,
         silent=silent,

@@ -1,0 +1,246 @@
+"""Real meshes on loopback that know each other from an item, or from the disk, alone."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from pathlib import Path
+from types import SimpleNamespace
+
+import httpx
+import pytest
+import trio
+import trio.testing
+
+from meshd.config.multiaddress import parse_tcp_address
+from meshd.mesh import LibP2PMesh, other_sites
+from meshd.mesh.endpoints import Endpoint
+from meshd.mesh.far_links import FarLinks, _Race
+from meshd.mesh.other_sites import Afar, Company
+from meshd.mesh.places import ItemKeys, Place
+from meshd.mesh.ration import PER_MINUTE, Ration
+from meshd.mesh.sites_file import SitesFile
+from meshd.mesh.web_folder import WebFolder
+from tests.mesh.stations import SECRET, RealWorld, Station, mesh_of
+from tests.mesh.test_limits import GOOD, token
+from tests.mesh.test_roll import keyring, node_of, replaced
+from tests.patience import PATIENCE_S
+
+URL = "https://me:hush@dav.example/folder/?sig=hush"
+KEYS = ItemKeys.of(SECRET, None)
+
+
+class Server:
+    """A web server in memory that heeds ETags."""
+
+    def __init__(self) -> None:
+        self.files: dict[str, bytes] = {}
+        self.requests: list[httpx.Request] = []
+
+    def __call__(self, request: httpx.Request) -> httpx.Response:
+        self.requests.append(request)
+        old = self.files.get(request.url.path)
+        etag = f'"{hash(old)}"'
+        if request.method == "GET":
+            if old is None or request.headers.get("If-None-Match") == etag:
+                return httpx.Response(404 if old is None else 304)
+            return httpx.Response(200, content=old, headers={"ETag": etag})
+        is_taken = old is not None and "If-None-Match" in request.headers
+        if is_taken or request.headers.get("If-Match", etag) != etag:
+            return httpx.Response(412)
+        self.files[request.url.path] = request.content
+        return httpx.Response(201)
+
+
+def serve(patch: pytest.MonkeyPatch, server: Callable[[httpx.Request], httpx.Response]) -> None:
+    patch.setattr(httpx, "AsyncHTTPTransport", lambda **_: httpx.MockTransport(server))
+    patch.setattr("meshd.mesh.web_folder._trusted", lambda _: None)
+
+
+@pytest.fixture
+def server(monkeypatch: pytest.MonkeyPatch) -> Server:
+    serve(monkeypatch, made := Server())
+    return made
+
+
+def place_of(station: Station) -> Place:
+    port = parse_tcp_address(station.addresses[0]).port
+    return Place(station.node_id, Endpoint("127.0.0.1", 0), port)
+
+
+async def told(mesh: LibP2PMesh, code: str) -> str:
+    with trio.fail_after(PATIENCE_S):
+        while not (found := [one.text for one in mesh.health() if one.code == code]):
+            await trio.testing.wait_all_tasks_blocked(0.05)
+    return found[0]
+
+
+async def test_members_and_a_guest_meet_at_a_folder(real: RealWorld, server: Server) -> None:
+    one, two = (
+        await real.start("one", afar=Afar(url=URL)),
+        await real.start("two", afar=Afar(url=URL)),
+    )
+    await one.meets(two)
+    guest = await real.start("guest", network=token(GOOD), afar=Afar(url=URL))
+    await guest.meets(one)
+    (path,) = server.files
+    assert {(str(r.url), r.headers["Authorization"]) for r in server.requests} == {
+        (f"https://dav.example{path}?sig=hush", "Basic bWU6aHVzaA==")
+    }
+
+
+async def test_a_member_that_missed_the_new_token_is_linked_again(
+    real: RealWorld, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshd.mesh.rendezvous.TWOS_AFTER_S", 0.1)
+    new = replaced(keyring("server"), 1, ["one", "away"])
+
+    def as_server(mesh: LibP2PMesh) -> None:
+        mesh.follow(new.roll, new.copies)
+        mesh.sites.read_company = lambda: Company(behind=(node_of("away"),))
+
+    def as_sleeper(mesh: LibP2PMesh) -> None:
+        mesh.sites.read_company = lambda: Company(ahead=(node_of("one"),))
+
+    one = await real.start("one", afar=Afar(url=URL), prepare=as_server)
+    await one.meets(await real.start("away", afar=Afar(url=URL), prepare=as_sleeper))
+    old = ItemKeys.of(keyring("thief")[0].beacon, None)
+    seen = {one.node for item in server.files.values() for one in old.open(item)}
+    assert one.node_id not in seen
+
+
+async def test_after_a_restart_the_disk_leads_to_those_that_stay(
+    real: RealWorld, tmp_path: Path
+) -> None:
+    two, stolen = await real.start("two"), await real.start("stolen")
+    file = SitesFile(tmp_path / "sites.json", ())
+    for station in (two, stolen):
+        file.keep(station.node_id, [place_of(station)], 0, was_direct=True)
+    await file.save([])
+    new = replaced(keyring("server"), 1, ["one", "two"])
+    two.mesh.follow(new.roll, new.copies)
+    one = await real.start(
+        "one",
+        afar=Afar(file=tmp_path / "sites.json"),
+        prepare=lambda mesh: mesh.follow(new.roll, new.copies),
+    )
+    await one.meets(two)
+    assert mesh_of(one).sites.places_of(stolen.node_id) == []
+    assert stolen.node_id not in mesh_of(one).sites._far.sought
+
+
+@pytest.mark.parametrize("text", [b"", b"{", b"[]", b'{"peers": [{}]}', b'{"nodes": ["AA=="]}'])
+def test_a_damaged_file_says_nothing(tmp_path: Path, text: bytes) -> None:
+    (tmp_path / "sites.json").write_bytes(text)
+    file = SitesFile(tmp_path / "sites.json", ())
+    assert (file.told, file.nodes(4)) == ({}, {})
+
+
+async def test_nodes_are_remembered_only_for_the_dht_that_they_are_of(tmp_path: Path) -> None:
+    first, known = [Endpoint("a.example", 1)], {Endpoint("10.0.0.1", 2): bytes(20)}
+    await SitesFile(tmp_path / "sites.json", first).save([known])
+    assert SitesFile(tmp_path / "sites.json", first).nodes(4) == known
+    assert SitesFile(tmp_path / "sites.json", [Endpoint("b.example", 1)]).nodes(4) == {}
+    await SitesFile(tmp_path / "nowhere" / "sites.json", first).save([known])
+
+
+async def test_places_where_no_member_answers_are_dialled_by_the_ration(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    dialled: list[Endpoint] = []
+
+    async def dial(_: object, end: Endpoint, *__: object) -> None:
+        dialled.append(end)
+
+    monkeypatch.setattr(_Race, "_dial", dial)
+    ends = SimpleNamespace(
+        is_guest=False,
+        places_of=lambda peer: [Place(peer, Endpoint("192.0.2.1", 0), 7946)],
+        is_relayed=lambda _: False,
+        calls_itself=lambda *_: False,
+        may_dial=Ration().allows,
+    )
+    far = FarLinks(node_of("one"), 61_000, ends)
+    async with trio.open_nursery() as nursery:
+        for _ in range(119):  # As if a member told of a new place all the time.
+            far.seek(node_of("liar"), nursery)
+            await trio.sleep(0.5)
+        nursery.cancel_scope.cancel()
+    assert 0 < len(dialled) <= PER_MINUTE
+
+
+async def test_a_machine_to_which_no_way_leads_is_named(
+    real: RealWorld, server: Server, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(other_sites, "TOLD_AFTER_S", 0)
+    gone, one = await real.start("gone"), await real.start("one")
+    await gone.stop()
+    sites = mesh_of(one).sites
+    sites.read_company = lambda: Company(names={gone.node_id: "r2"})
+    place = place_of(gone)
+    sites.found("item", [Place(place.node, place.outside, place.port, sites.outlook().wall_s)])
+    said = await told(mesh_of(one), "MESH-3361")
+    assert said == "found r2 at 127.0.0.1, and no way leads there: NAT changes ports there"
+
+
+@pytest.mark.parametrize("guests", [(False, False), (True, False), (False, True)])
+async def test_of_two_that_dialled_each_other_one_is_the_dialer_and_a_guest_always(
+    guests: tuple[bool, bool],
+) -> None:
+    dials: dict[bool, bool] = {}
+
+    async def greet(stream: trio.SocketStream, leads: bool) -> None:  # noqa: FBT001
+        race = _Race(0, 1, leads=leads, is_guest=guests[not leads])
+        dials[leads] = await race._greet(stream)
+
+    async with trio.open_nursery() as nursery:
+        for stream, leads in zip(trio.testing.memory_stream_pair(), (True, False), strict=True):
+            nursery.start_soon(greet, stream, leads)
+    assert dials == {True: not guests[1], False: guests[1]}
+
+
+async def test_a_write_does_not_replace_what_its_writer_has_not_read(server: Server) -> None:
+    one, two = (WebFolder(URL, None, {}).item(KEYS) for _ in range(2))
+    for first, second in ((b"a", b"b"), (b"c", b"d")):
+        for item in (one, two):
+            await item.read(thorough=True)
+        await one.write(first)
+        await two.write(second)
+        assert await two.read(thorough=True) == first
+
+
+async def test_an_etag_is_relied_on_only_once_its_second_is_over(
+    server: Server, autojump_clock: trio.testing.MockClock
+) -> None:
+    item = WebFolder(URL, None, {}).item(KEYS)
+    await item.write(b"a")
+    for pause_s in (0, 1, 3, 3):
+        await trio.sleep(pause_s)
+        assert await item.read(thorough=False) == b"a"
+    assert ["If-None-Match" in one.headers for one in server.requests[1:]] == [0, 0, 0, 1]
+
+
+def unreachable(request: httpx.Request) -> httpx.Response:
+    raise httpx.ConnectError(f"no way to {request.url}")
+
+
+@pytest.mark.parametrize(
+    ("answer", "said"),
+    [
+        (lambda _: httpx.Response(401, text="hush"), " answers GET with 401 Unauthorized"),
+        (lambda _: httpx.Response(302, headers={"Location": URL}), " answers GET with 302 Found"),
+        (lambda _: httpx.Response(404), " answers PUT with 404 Not Found"),
+        (unreachable, ": no connection could be made"),
+    ],
+)
+async def test_what_is_wrong_with_the_folder_is_told_without_its_secrets(
+    real: RealWorld,
+    monkeypatch: pytest.MonkeyPatch,
+    answer: Callable[[httpx.Request], httpx.Response],
+    said: str,
+) -> None:
+    serve(monkeypatch, answer)
+    monkeypatch.setattr(other_sites, "TOLD_AFTER_S", 0)
+    monkeypatch.setattr("meshd.mesh.rendezvous.TURN_S", 0)
+    one = await real.start("one", afar=Afar(url=URL))
+    text = await told(mesh_of(one), "MESH-3362")
+    assert text == f"machines at other sites cannot be looked for: dav.example{said}"

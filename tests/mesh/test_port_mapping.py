@@ -1,0 +1,98 @@
+"""What a router may answer, without a socket. tests/lab/test_homes.py asks a real one."""
+
+from __future__ import annotations
+
+import struct
+
+import httpx
+import pytest
+
+from meshd.mesh import port_mapping
+from meshd.mesh.endpoints import Endpoint
+from meshd.mesh.port_mapping import PortMapping
+
+GATEWAY, NONCE = "192.168.1.1", b"n" * 12
+OUTSIDE = bytes([11, 0, 0, 1])
+SERVICE = "urn:schemas-upnp-org:service:WANPPPConnection:1"
+
+
+def pcp(*, result: int = 0, nonce: bytes = NONCE, host: bytes = OUTSIDE) -> bytes:
+    head = struct.pack(">BBxBII12x", 2, 0x81, result, 3600, 1)
+    return head + nonce + struct.pack(">B3xHH10xH", 6, 7946, 4000, 0xFFFF) + host
+
+
+class Router:
+    """Answers datagrams by their first two bytes, and HTTP as one with mappings without an end."""
+
+    def __init__(self, patch: pytest.MonkeyPatch) -> None:
+        self.answers: dict[bytes, bytes] = {}
+        self.control = "/control"
+        self.asked: list[httpx.Request] = []
+        patch.setattr(port_mapping, "_exchange", self.exchange)
+        patch.setattr(port_mapping, "_own_address", lambda _: "192.168.1.2")
+        patch.setattr(httpx, "AsyncHTTPTransport", lambda **_: httpx.MockTransport(self.http))
+
+    async def exchange(self, _gateway: str, request: bytes, _port: int) -> bytes:
+        return self.answers.get(request[:2], b"")
+
+    def http(self, request: httpx.Request) -> httpx.Response:
+        self.asked.append(request)
+        text = (
+            f"<service><serviceType>{SERVICE}</serviceType><controlURL>{self.control}</controlURL>"
+        )
+        if b"GetExternal" in request.content:
+            text = "<NewExternalIPAddress>11.0.0.1</NewExternalIPAddress>"
+        elif request.content:
+            is_endless = b"<NewLeaseDuration>0<" in request.content
+            text = "<u:AddPortMappingResponse/>" if is_endless else "<errorCode>725</errorCode>"
+        return httpx.Response(200, stream=httpx.ByteStream(text.encode()))
+
+
+@pytest.fixture
+def router(monkeypatch: pytest.MonkeyPatch) -> Router:
+    return Router(monkeypatch)
+
+
+async def ask() -> Endpoint | None:
+    return await PortMapping(61_001, NONCE).ask(GATEWAY, 7946)
+
+
+async def test_the_port_is_the_one_that_the_router_gives(router: Router) -> None:
+    router.answers[b"\2\1"] = pcp()
+    assert await ask() == Endpoint("11.0.0.1", 4000)
+
+
+@pytest.mark.parametrize(
+    "answer",
+    [b"", b"\2", pcp()[:-1], pcp(result=2), pcp(nonce=bytes(12)), pcp(host=bytes(4))],
+    ids=["silence", "a byte", "cut off", "refused", "another nonce", "no address"],
+)
+async def test_a_refusal_or_nonsense_is_no_port(router: Router, answer: bytes) -> None:
+    router.answers = dict.fromkeys((b"\2\1", b"\0\0", b"M-"), answer)
+    assert await ask() is None
+
+
+async def test_a_router_that_knows_only_nat_pmp_is_asked_so(router: Router) -> None:
+    router.answers = {
+        b"\2\1": struct.pack(">BBHI", 0, 0x81, 1, 1),  # Unsupported version.
+        b"\0\0": struct.pack(">BBHI", 0, 128, 0, 1) + OUTSIDE,
+        b"\0\2": struct.pack(">BBHIHHI", 0, 130, 0, 1, 7946, 4001, 3600),
+    }
+    assert await ask() == Endpoint("11.0.0.1", 4001)
+
+
+async def test_an_old_router_gets_a_mapping_without_an_end(router: Router) -> None:
+    router.answers[b"M-"] = f"HTTP/1.1 200 OK\r\nLocation: http://{GATEWAY}:5000/a\r\n".encode()
+    assert await ask() == Endpoint("11.0.0.1", 61_001)
+
+
+@pytest.mark.parametrize(
+    ("location", "control"), [("192.168.1.9", "/control"), (GATEWAY, "http://192.168.1.9/x")]
+)
+async def test_no_request_goes_to_another_machine_that_the_router_names(
+    router: Router, location: str, control: str
+) -> None:
+    router.answers[b"M-"] = f"HTTP/1.1 200 OK\r\nLOCATION: http://{location}/a\r\n".encode()
+    router.control = control
+    assert await ask() is None
+    assert {one.url.host for one in router.asked} <= {GATEWAY}
