@@ -1,0 +1,57 @@
+"""Runs a node of libtorrent's DHT at each address of the command line, in the background.
+
+A program of its own for Debian's Python: it imports nothing of meshd. libtorrent's limits stay as
+they are, its ban of busy addresses too. Only what keeps private addresses out is switched off.
+"""
+
+from __future__ import annotations
+
+import importlib
+import os
+import secrets
+import signal
+import sys
+import time
+import warnings
+
+PORT = 6881
+KNOWN_MIN = 8
+PATIENCE_S = 120
+
+
+def run(hosts: list[str]) -> None:
+    """Say `ready` once all nodes know enough others, and run on."""
+    libtorrent = importlib.import_module("libtorrent")
+    warnings.simplefilter("ignore", DeprecationWarning)
+    off = ("enable_lsd", "enable_upnp", "enable_natpmp", "dht_ignore_dark_internet")
+    off_too = (
+        "dht_restrict_routing_ips",
+        "dht_restrict_search_ips",
+        "dht_prefer_verified_node_ids",
+    )
+    settings = dict.fromkeys((*off, *off_too), False) | {"dht_bootstrap_nodes": "", "alert_mask": 0}
+    sessions = [
+        libtorrent.session(
+            settings
+            | {"listen_interfaces": f"[{host}]:{PORT}" if ":" in host else f"{host}:{PORT}"}
+        )
+        for host in hosts
+    ]
+    deadline = time.monotonic() + PATIENCE_S
+    while lonely := [one for one in sessions if one.status().dht_nodes < KNOWN_MIN]:
+        for session in lonely:
+            session.add_dht_node((secrets.choice(hosts), PORT))
+            # By itself a node tries one of those that it has heard of every 5 s.
+            session.dht_get_peers(libtorrent.sha1_hash(os.urandom(20)))
+        if time.monotonic() > deadline:
+            sys.exit("its nodes do not find each other")
+        time.sleep(0.5)
+    os.write(1, b"ready\n")
+    for descriptor in (1, 2):
+        os.dup2(os.open(os.devnull, os.O_WRONLY), descriptor)
+    signal.pause()
+
+
+if __name__ == "__main__" and os.fork() == 0:
+    os.setsid()
+    run(sys.argv[1:])
