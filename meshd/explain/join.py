@@ -105,6 +105,10 @@ def _looked(given: Given) -> str:
     ways = []
     if "lan" in given.discovery:
         ways.append(f"cannot hear the LAN ({given.deaf})" if given.deaf else "hears the LAN")
+    if "dht" in given.discovery:
+        ways.append("asks the DHT")
+    if "https" in given.discovery:
+        ways.append("looks at p2p.meshd.meeting_url")
     seeds = sum("seed" in contact.ways for contact in given.contacts)
     ways.append(f"{seeds} seeds are named" if seeds != 1 else "one seed is named")
     return ", ".join(ways)
