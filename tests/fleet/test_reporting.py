@@ -47,12 +47,14 @@ def _no_proxy_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 class Machine:
     """A machine that reports."""
 
-    def __init__(self, folder: Path, url: str = "https://fleet.example.com/", **env: str) -> None:
+    def __init__(
+        self, folder: Path, url: str = "https://fleet.example.com/", join: str = JOIN, **env: str
+    ) -> None:
         self.picture, self.secrets = picture_of(), [b"s" * 32]
         self.changed = trio.lowlevel.ParkingLot()
         k3s = replace(SETTINGS.k3s, env=tuple(env.items()))
         self.reporter = Reporter(
-            replace(SETTINGS, report_to=f"{url}#{JOIN}", k3s=k3s),
+            replace(SETTINGS, report_to=f"{url}#{join}", k3s=k3s),
             Cluster(
                 picture=lambda: self.picture, changed=self.changed, secrets=lambda: self.secrets
             ),
