@@ -118,7 +118,7 @@ def _through_ssh(destination: str, run_dir: Path) -> kubefile.Access:
 
     Only the certificates and the key are taken: a kubeconfig can make kubectl run programs.
     """
-    settings = dict(line.partition(" ")[::2] for line in _ssh(destination, "-G").splitlines())
+    settings = dict(line.partition(" ")[::2] for line in _ssh(destination, "-GT").splitlines())
     asked = ("sh", "-c", _AS_ROOT, "sh", "meshd", "kubeconfig", "--run-dir", str(run_dir))
     text = _ssh(destination, "-T", shlex.join(asked))
     text = text[max(text.find("apiVersion:"), 0) :]  # A shell's profile may have greeted.

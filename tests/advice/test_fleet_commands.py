@@ -49,7 +49,7 @@ def test_a_user_who_may_use_sudo_gets_the_kubeconfig(
     meshd: Meshd, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     Path("k3s.yaml").write_text(k3s_file())
-    program("ssh", '[ "$1" = -G ] && echo hostname york || { shift 4; exec sh -c "$1"; }')
+    program("ssh", '[ "$1" = -GT ] && echo hostname york || { shift 4; exec sh -c "$1"; }')
     program("id", "echo 1000")
     program("sudo", "exit 1")
     monkeypatch.setenv("PATH", f"{Path('bin').absolute()}:{os.environ['PATH']}")

@@ -85,7 +85,7 @@ def answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """The script that a program called ssh runs in place of the command."""
     ssh = tmp_path / "bin" / "ssh"
     ssh.parent.mkdir()
-    ssh.write_text('#!/bin/sh\n[ "$1" = -G ] && echo hostname leeds.vpn || . "$0.answer"\n')
+    ssh.write_text('#!/bin/sh\n[ "$1" = -GT ] && echo hostname leeds.vpn || . "$0.answer"\n')
     ssh.chmod(0o755)
     monkeypatch.setenv("PATH", f"{ssh.parent}:{os.environ['PATH']}")
     return ssh.with_suffix(".answer")
