@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import gzip
 from collections.abc import Awaitable, Callable
-from contextlib import aclosing
-from dataclasses import dataclass
+from contextlib import aclosing, suppress
+from dataclasses import dataclass, field
 from functools import cache, partial
 
 import msgspec
@@ -32,18 +32,20 @@ from meshd.report import NAME_MAX, PACKED_MAX_BYTES, ROUTE, Refused, sender_of, 
 
 COOKIE = "meshd-fleet"
 CHANGES_SHOWN = 30
+PAST_WITHIN_S = 3.0
 
 _JSON = "application/json"
 
 
 @dataclass(slots=True, kw_only=True)
 class Served:
-    """What a running server has. Its own tasks replace the last two."""
+    """What a running server has. Its own tasks keep `access` and `notices` up to date."""
 
     fleet: Fleet
     store: Store
     access: Access
     notices: dict[str, str]  # What is wrong with the server itself, by code; the page shows it.
+    readers: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(2))
 
 
 Answering = Callable[[Served, Request], Awaitable[Response]]
@@ -163,11 +165,11 @@ async def _shop(served: Served, request: Request) -> Response:
 
 
 async def _changes(served: Served, shop: int | None, limit: int) -> list[Change]:
-    """Return the past; without it if the disk fails, for the present matters more."""
-    try:
-        return await trio.to_thread.run_sync(partial(served.store.changes, shop=shop, limit=limit))
-    except MeshdError:
-        return []
+    """Return the past; none if the disk fails or is slow, for the present matters more."""
+    read = partial(served.store.changes, shop=shop, limit=limit)
+    with suppress(MeshdError), trio.move_on_after(PAST_WITHIN_S):
+        return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=served.readers)
+    return []
 
 
 def _json(request: Request, value: object) -> Response:

@@ -97,16 +97,29 @@ class Server:
     async def _answer(self, log: FilteringBoundLogger) -> None:
         app = build_app(self.served)
 
-        async def answer(stream: trio.abc.Stream) -> None:
+        async def answer(sock: socket.socket) -> None:
+            stream: trio.abc.Stream = trio.SocketStream(trio.socket.from_stdlib_socket(sock))
             if self._tls is not None:
                 stream = trio.SSLStream(stream, self._tls, server_side=True, https_compatible=True)
             try:
                 await answer_all(app, stream)
             except Exception as error:
                 log.error("answer_failed", exc_info=error)  # noqa: TRY400
+            finally:
+                sock.close()
 
-        listener = trio.SocketListener(trio.socket.from_stdlib_socket(self._sock))
-        await trio.serve_listeners(answer, [listener])
+        self._sock.setblocking(False)
+        async with trio.open_nursery() as nursery:
+            while True:
+                await trio.lowlevel.wait_readable(self._sock)
+                try:
+                    for _ in range(BACKLOG):  # With one at each turn, a busy server falls behind.
+                        nursery.start_soon(answer, self._sock.accept()[0])
+                except BlockingIOError:
+                    pass
+                except OSError as error:  # No descriptor is left, for one.
+                    log.warning("connection_not_taken", text=in_words(error))
+                    await trio.sleep(0.1)
 
     async def _watch_shops(self) -> None:
         """Notice silence, also while the disk hangs."""

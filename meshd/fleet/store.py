@@ -25,6 +25,7 @@ FORMAT = 1
 CHANGES_KEPT_MS = 90 * DAY_MS
 CHANGES_PER_SHOP_MAX = 1000
 
+_ROWS_AT_ONCE = 200
 _APPLICATION = 0x6D666C74  # "mflt"
 _TABLES = (
     "CREATE TABLE shops (id INTEGER PRIMARY KEY, slug TEXT NOT NULL, shop BLOB NOT NULL)",
@@ -94,14 +95,13 @@ class Store:
         """Write shops and add to their past, but for those that were forgotten meanwhile."""
         rows = [(one.id, one.slug, msgspec.msgpack.encode(one)) for one in shops]
         with self._transaction("IMMEDIATE") as db:
-            db.executemany("REPLACE INTO shops VALUES (?, ?, ?)", rows)
-            db.executemany(
-                "INSERT INTO changes VALUES (?, ?, ?, ?)", map(msgspec.structs.astuple, changes)
-            )
-            db.executemany(
-                "DELETE FROM changes WHERE shop = ?1 AND rowid <= (SELECT rowid FROM changes"
-                " WHERE shop = ?1 ORDER BY rowid DESC LIMIT 1 OFFSET ?2)",
-                [(one, CHANGES_PER_SHOP_MAX) for one in sorted({one.shop for one in changes})],
+            _write(db, "REPLACE INTO shops", rows)
+            _write(db, "INSERT INTO changes", [msgspec.structs.astuple(one) for one in changes])
+            db.execute(
+                "DELETE FROM changes WHERE rowid IN (SELECT line FROM (SELECT rowid AS line,"
+                " row_number() OVER (PARTITION BY shop ORDER BY rowid DESC) AS place FROM changes"
+                " WHERE shop IN (SELECT value FROM json_each(?))) WHERE place > ?)",
+                (str(sorted({one.shop for one in changes})), CHANGES_PER_SHOP_MAX),
             )
             _drop_forgotten(db)
 
@@ -164,6 +164,14 @@ class Store:
     def _unusable(self, error: Exception) -> MeshdError:
         cause = in_words(error) if isinstance(error, OSError) else str(error)
         return MeshdError("MESH-9002", f"{self.path} cannot be used", cause=cause)
+
+
+def _write(db: sqlite3.Connection, statement: str, rows: Sequence[tuple[object, ...]]) -> None:
+    """Write many rows at once: after each statement this thread waits for a busy server's GIL."""
+    for at in range(0, len(rows), _ROWS_AT_ONCE):
+        some = rows[at : at + _ROWS_AT_ONCE]
+        places = ", ".join([f"({', '.join('?' * len(some[0]))})"] * len(some))
+        db.execute(f"{statement} VALUES {places}", [value for row in some for value in row])
 
 
 def _drop_forgotten(db: sqlite3.Connection) -> None:

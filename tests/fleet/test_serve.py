@@ -21,7 +21,7 @@ from meshd.fleet.access import PASS_VALID_MS, renew
 from meshd.fleet.connection import KEEP_ALIVE_S, answer_all
 from meshd.fleet.routes import COOKIE, build_app
 from meshd.fleet.serve import Options, opened
-from meshd.fleet.state import DAY_MS, Change
+from meshd.fleet.state import DAY_MS, Change, ShopState
 from meshd.fleet.store import CHANGES_PER_SHOP_MAX, Store
 from meshd.host.clock import read_moment
 from meshd.report import pack
@@ -42,6 +42,7 @@ INSIDE = (
 
 @pytest.fixture(autouse=True)
 def _quick(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("meshd.fleet.routes.PAST_WITHIN_S", PATIENCE_S)
     monkeypatch.setattr(serve, "LOOK_EVERY_S", 0.02)
 
 
@@ -268,6 +269,27 @@ def test_old_changes_are_deleted_but_for_each_shops_last(tmp_path: Path) -> None
         store.prune(NOW)
         kept = {shop: len(store.changes(shop=shop, limit=9999)) for shop in (1, 2, 3)}
     assert kept == {1: 1, 2: 2, 3: CHANGES_PER_SHOP_MAX}
+
+
+def test_a_thousand_shops_are_written_with_a_few_statements(tmp_path: Path) -> None:
+    shops = [ShopState(id=at, key=b"", slug=f"{at}", name="") for at in range(1000)]
+    changes = [Change(at_ms=NOW, shop=one.id, state="well", text="") for one in shops]
+    with closing(Store(tmp_path, create=True)) as store:
+        statements: list[str] = []
+        store._db.set_trace_callback(statements.append)
+        store.save(shops, changes)
+        assert len(statements) < 20
+        assert (store.shops(), store.changes(limit=9999)) == (shops, changes[::-1])
+
+
+async def test_the_page_does_not_wait_for_the_disk(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshd.fleet.routes.PAST_WITHIN_S", 0.01)
+    async with running(tmp_path) as it:
+        with it.server.served.store._lock:
+            await it.hears(LEEDS)
+            assert (await it.read("page/all"))["counts"] == {"well": 1}
 
 
 def code_of(folder: Path, **options: Any) -> str:
