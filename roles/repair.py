@@ -275,7 +275,7 @@ def _spread(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
     if not able or len(view.seats) != view.charter.target:
         return
     if len(_exchanges(view)) >= EXCHANGES_MAX:
-        yield Wait(f"a day to pass: seats were moved between sites {EXCHANGES_MAX} times")
+        yield Wait(f"a day to pass: seats have changed sites {EXCHANGES_MAX} times")
     for_s = view.patience.settled_s
     chosen = min(able, key=lambda seat: max(now, view.remedies[seat.node] + for_s))
     name, at = chosen.node_name, Instant(view.remedies[chosen.node] + for_s)

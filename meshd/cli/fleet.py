@@ -135,7 +135,10 @@ def serve(
 )  # fmt: skip
 @folder_option
 def link(folder: Path, *, shops: bool, new: bool) -> None:
-    """Print the link that lets a person read the page, for 30 days in each browser."""
+    """Print the link that lets a person read the page.
+
+    It works for 30 days in each browser.
+    """
     from meshd.fleet.access import read_access, renew
     from meshd.fleet.store import Store
 

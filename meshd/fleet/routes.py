@@ -115,7 +115,7 @@ async def _healthz(_: Request) -> Response:
 
 async def _enter(served: Served, request: Request) -> Response:
     if not _has_secret(served, request):
-        return _error(403, "this link is wrong, or was replaced")
+        return _refusal(403, "this link is wrong, or was replaced")
     answer = Response(status_code=204, headers=HEADERS)
     cookie = f"{COOKIE}={served.access.new_pass(read_moment().wall_ms)}"
     cookie += f"; Max-Age={PASS_VALID_MS // 1000}; HttpOnly; SameSite=Strict"
@@ -131,7 +131,7 @@ def _has_secret(served: Served, request: Request) -> bool:
 async def _inside(answering: Answering, served: Served, request: Request) -> Response:
     has_pass = served.access.is_pass(request.cookies.get(COOKIE, ""), read_moment().wall_ms)
     if not has_pass and not _has_secret(served, request):
-        return _error(403, "this needs the link that `meshd fleet link` prints on the server")
+        return _refusal(403, "this needs the link that `meshd fleet link` prints on the server")
     return await answering(served, request)
 
 
@@ -160,7 +160,7 @@ async def _shop(served: Served, request: Request) -> Response:
     shop = fleet.shops.get(slug)
     changes = [] if shop is None else await _changes(served, shop.id, CHANGES_PER_SHOP_MAX)
     if slug not in fleet.shops and slug not in fleet.listed:
-        return _error(404, "there is no such shop")
+        return _refusal(404, "there is no such shop")
     return _json(request, views.one_shop(fleet, slug, changes, read_moment().wall_ms))
 
 
@@ -191,5 +191,5 @@ def _answer(
     return Response(pack(body), headers=HEADERS | {"Content-Encoding": "gzip"}, media_type=kind)
 
 
-def _error(status: int, why: str) -> Response:
+def _refusal(status: int, why: str) -> Response:
     return Response(msgspec.json.encode({"error": why}), status, HEADERS, _JSON)

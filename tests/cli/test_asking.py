@@ -22,14 +22,16 @@ ASKS = {
     "meshd node remove",
     "meshd roles set",
     "meshd bootstrap exclude",
+    "meshd fleet forget",
 }
-"""They end k3s, or take a server's place away."""
+"""They end k3s, take a server's place away, or delete a shop's past."""
 
 TYPES_THE_ID = {"meshd bootstrap reset"}
 
 CHANGES_NOTHING_FOR_LONG = {
     "meshd admin-key new": "writes new files only",
     "meshd config init": "writes new files only",
+    "meshd fleet init": "writes new files only",
     "meshd kubeconfig": "keeps a copy of what it changes",
     "meshd support": "writes new files only",
     "meshd token rotate": "the machines that are there need nothing",

@@ -27,14 +27,15 @@ COMMANDS_OF_ALL = [
     for path, command in COMMANDS.items()
     if not isinstance(command, click.Group)
     and "demo" not in path
-    and path not in {"meshd k3s-gate", "meshd kairos-provider"}
+    and path not in {"meshd k3s-gate", "meshd kairos-provider", "meshd fleet serve"}
 ]
-"""The laboratory is a program of its own; the gate and the provider answer to services."""
+"""The laboratory is a program of its own; the gate and the provider answer to services. The server
+of all shops runs until it is ended."""
 
 FOR_EVERYBODY = {
     *("meshd admin-key new", "meshd admin-key show", "meshd completion"),
     *("meshd config", "meshd explain MESH", "meshd token"),
-    *("meshd version", "meshd daemon"),
+    *("meshd version", "meshd daemon", "meshd fleet"),
 }
 """They need nothing of root's; the daemon runs in anybody's folders, too."""
 

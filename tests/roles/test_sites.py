@@ -209,7 +209,7 @@ def test_sites_that_seem_to_change_all_day_move_few_seats() -> None:
         )
         world.run(600.0)
     assert world.done == EXCHANGED * EXCHANGES_MAX
-    assert world.waits == "a day to pass: seats were moved between sites 4 times"
+    assert world.waits == "a day to pass: seats have changed sites 4 times"
 
 
 @pytest.mark.parametrize(
