@@ -5,14 +5,16 @@ ports that they always dial from, as in `hole_punching`. Nobody has to say when:
 own box for the other one's packets, and waits for them. On such a connection each end first says
 one byte, the lower id first: whether it is a guest, which can only be the dialer.
 
-Invariant: of all connections that come of one dial, both ends take the same, or none.
+Invariant: while the own box is open for a peer, a socket waits behind it. If the peer's packet
+passes and meets none, a box with Linux takes all later dials between these ports for invalid, for
+two minutes (conntrack's state SYN_SENT2).
 """
 
 from __future__ import annotations
 
 import socket
-from collections.abc import Iterable, Sequence
-from contextlib import suppress
+from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -30,6 +32,8 @@ RELAYED_SEEK_S = 5.0
 DIAL_S = 2.5
 DIAL_MAX_S = 60.0
 """A dial lasts half the time since that news, within these bounds. The kernel repeats packets."""
+HALVES_S = 600.0
+"""How long both dial each other before it is asked again whether the link is wanted."""
 HURRY_S = 1.05
 """How often at first the mesh is made to dial an address that it has anyway."""
 HEAD_START_S = 0.2
@@ -81,7 +85,7 @@ class FarLinks:
         self._own, self._port, self._ends = own, port, ends
         self.sought: dict[NodeId, float] = {}  # Since when.
         self._news_at: dict[NodeId, float] = {}
-        self._dials: dict[NodeId, trio.CancelScope] = {}
+        self._dials: dict[NodeId, tuple[_Race, object]] = {}  # And what each was begun for.
 
     def seek(self, peer: NodeId, nursery: trio.Nursery) -> None:
         """There is news of a peer or of its link: dial it anew, or no longer."""
@@ -89,13 +93,22 @@ class FarLinks:
             return
         self._news_at[peer] = trio.current_time()
         if peer in self._dials:
-            self._dials[peer].cancel()
+            # Several items bring the same news, and each new dial takes from the ration.
+            race, task = self._dials[peer]
+            if task != self._task(peer):
+                race.end(after_s=0)
+            elif not race.halves:
+                race.end(after_s=DIAL_S)
         if peer not in self.sought:
             self.sought[peer] = trio.current_time()
             nursery.start_soon(self._seek, peer)
 
+    def _task(self, peer: NodeId) -> object:
+        return set(self._ends.places_of(peer)), self._ends.is_relayed(peer)
+
     async def _seek(self, peer: NodeId) -> None:
-        wrong: set[Endpoint] = set()  # Something answered there, and no link came of it.
+        wrong: Counter[Endpoint] = Counter()  # How often an answer there came to no link.
+        opened: set[Endpoint] = set()
         while places := self._ends.places_of(peer):
             age_s = trio.current_time() - self._news_at[peer]
             if age_s > (RELAYED_SEEK_S if self._ends.is_relayed(peer) else SEEK_S):
@@ -107,18 +120,20 @@ class FarLinks:
             halves = set() if self._ends.is_relayed(peer) else halves
             hosts = {end.host for end in (calls - known) | halves}
             allowed = set(filter(self._ends.may_dial, sorted(hosts)))
+            lasts_s = HALVES_S if halves else lasts_s
             lasts_s = lasts_s if allowed == hosts else min(lasts_s, 2 * DIAL_S)
             race = _Race(age_s, lasts_s, leads=self._own < peer, is_guest=self._ends.is_guest)
-            self._dials[peer] = race.scope
+            race.halves = {end: end in opened for end in halves if end.host in allowed}
+            self._dials[peer] = race, self._task(peer)
             met = await race.run(
                 [e for e in calls - known if e.host in allowed],
-                [e for e in halves if e.host in allowed],
                 wrong,
                 self._port,
             )
+            opened = set(race.halves) if met is None else set()
             if met is not None:
                 await self._ends.take(met.stream, peer, dials=met.dials)
-                wrong = wrong | {met.end} if self._ends.places_of(peer) else set()
+                wrong = wrong + Counter([met.end]) if self._ends.places_of(peer) else Counter()
         self._dials.pop(peer, None)
         del self.sought[peer], self._news_at[peer]
 
@@ -129,50 +144,69 @@ class _Race:
     def __init__(self, age_s: float, lasts_s: float, *, leads: bool, is_guest: bool) -> None:
         self._leads, self._is_guest, self._age_s = leads, is_guest, age_s
         self._lasts_s = lasts_s
-        self.scope = trio.move_on_after(self._lasts_s)
+        self._began = trio.current_time()
+        self._scope = trio.move_on_at(self._began + lasts_s)
+        self.halves: dict[Endpoint, bool] = {}  # And whether the box is open for it already.
         self._greeting = trio.Lock()
         self._met: _Met | None = None
 
+    def end(self, *, after_s: float) -> None:
+        """Have it end once it has lasted that long."""
+        self._scope.deadline = min(self._scope.deadline, self._began + after_s)
+
     async def run(
-        self, calls: Sequence[Endpoint], halves: Iterable[Endpoint], wrong: set[Endpoint], port: int
+        self,
+        calls: Sequence[Endpoint],
+        wrong: Counter[Endpoint],
+        port: int,
     ) -> _Met | None:
-        with self.scope:
+        with self._scope:
             async with trio.open_nursery() as nursery:
                 for end in calls:
-                    nursery.start_soon(self._dial, end, 0, self._lasts_s / 2 * (end in wrong))
-                for end in halves:
-                    delay_s = self._lasts_s / 2 if end in wrong else HEAD_START_S
+                    nursery.start_soon(self._dial, end, 0, self._delay_s(wrong[end]))
+                for end, is_open in self.halves.items():
+                    delay_s = 0 if is_open else HEAD_START_S + self._delay_s(wrong[end])
                     nursery.start_soon(self._dial, end, port, delay_s)
                 await trio.sleep_forever()
         return self._met
 
+    def _delay_s(self, failures: int) -> float:
+        """Return how long other ends have first. The next try may be with an older token."""
+        return min(failures**2, self._lasts_s / 2, DIAL_MAX_S)
+
     async def _dial(self, end: Endpoint, port: int, delay_s: float) -> None:
         """Dial from `port` until it connects; from port 0 it is a call."""
         await trio.sleep(delay_s)
-        family = socket.AF_INET6 if ":" in end.host else socket.AF_INET
         while True:
-            with suppress(OSError, trio.BrokenResourceError, trio.TooSlowError):
-                sock = trio.socket.socket(family, socket.SOCK_STREAM)
-                try:
-                    await self._connect(sock, end, port)
-                finally:
-                    if self._met is None or self._met.stream.socket is not sock:
-                        sock.close()
-            # The peer is not there yet, or its box refuses until it has dialled, too.
-            await trio.sleep(max(REFUSED_PAUSE_S if port else HEAD_START_S, self._age_s / 20))
+            age_s = self._age_s + trio.current_time() - self._began
+            try:
+                await self._connect(end, port, min(max(age_s / 2, DIAL_S), DIAL_MAX_S))
+            except (OSError, trio.BrokenResourceError, trio.TooSlowError):
+                # The peer is not there yet, or its box refuses until it has dialled, too.
+                await trio.sleep(max(REFUSED_PAUSE_S if port else HEAD_START_S, age_s / 20))
 
-    async def _connect(self, sock: trio.socket.SocketType, end: Endpoint, port: int) -> None:
-        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_MAX_BYTES)
-        await sock.bind(("", port))
-        await sock.connect((end.host, end.port))
-        tune(sock)  # Not before: it would end a dial after 10 s.
-        stream = trio.SocketStream(sock)
-        self.scope.deadline = max(self.scope.deadline, trio.current_time() + HELLO_S)
-        dials = await self._greet(stream) if port else True
-        if self._met is None:
-            self._met = _Met(stream, end, dials)
-            self.scope.cancel()
+    async def _connect(self, end: Endpoint, port: int, patience_s: float) -> None:
+        """Dial once. No other task runs between the end of a silent dial and the next one."""
+        plain = socket.socket(socket.AF_INET6 if ":" in end.host else socket.AF_INET)
+        sock = trio.socket.from_stdlib_socket(plain)
+        try:
+            plain.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, SEGMENT_MAX_BYTES)
+            plain.bind(("", port))
+            with trio.move_on_after(patience_s) as silence:
+                await sock.connect((end.host, end.port))
+            if silence.cancelled_caught:
+                return
+            tune(sock)  # Not before: it would end a dial after 10 s.
+            stream = trio.SocketStream(sock)
+            self._scope.deadline = max(self._scope.deadline, trio.current_time() + HELLO_S)
+            dials = await self._greet(stream) if port else True
+            if self._met is None:
+                self._met = _Met(stream, end, dials)
+            self._scope.cancel()
+        finally:
+            if self._met is None or self._met.stream.socket is not sock:
+                sock.close()
 
     async def _greet(self, stream: trio.SocketStream) -> bool:
         """Agree on this connection; return whether this end counts as its dialer."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from itertools import pairwise
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -143,8 +144,9 @@ async def test_nodes_are_remembered_only_for_the_dht_that_they_are_of(tmp_path: 
     await SitesFile(tmp_path / "nowhere" / "sites.json", first).save([known])
 
 
+@pytest.mark.parametrize("moves", [True, False])
 async def test_places_where_no_member_answers_are_dialled_by_the_ration(
-    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, *, moves: bool
 ) -> None:
     dialled: list[Endpoint] = []
 
@@ -154,18 +156,51 @@ async def test_places_where_no_member_answers_are_dialled_by_the_ration(
     monkeypatch.setattr(_Race, "_dial", dial)
     ends = SimpleNamespace(
         is_guest=False,
-        places_of=lambda peer: [Place(peer, Endpoint("192.0.2.1", 0), 7946)],
+        places_of=lambda peer: [Place(peer, Endpoint("192.0.2.1", 0), port)],
         is_relayed=lambda _: False,
         calls_itself=lambda *_: False,
         may_dial=Ration().allows,
     )
     far = FarLinks(node_of("one"), 61_000, ends)
     async with trio.open_nursery() as nursery:
-        for _ in range(119):  # As if a member told of a new place all the time.
+        for number in range(119):  # News all the time, of the same place or of another one.
+            port = 7946 + number * moves
             far.seek(node_of("liar"), nursery)
             await trio.sleep(0.5)
+            if number == 9:
+                assert len(dialled) > 5 if moves else len(dialled) <= 3
         nursery.cancel_scope.cancel()
     assert 0 < len(dialled) <= PER_MINUTE
+
+
+async def test_a_socket_waits_all_the_time_while_the_box_is_open_for_a_peer(
+    autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waits: list[tuple[float, float]] = []
+
+    async def connect(_: object, _end: Endpoint, port: int, patience_s: float) -> None:
+        began = trio.current_time()
+        try:
+            await trio.sleep(patience_s)
+        finally:
+            waits.extend([(began, trio.current_time())] if port else [])
+
+    monkeypatch.setattr(_Race, "_connect", connect)
+    ends = SimpleNamespace(
+        is_guest=False,
+        places_of=lambda peer: [Place(peer, Endpoint("192.0.2.1", 61_002), 7946)],
+        is_relayed=lambda _: False,
+        calls_itself=lambda *_: False,
+        may_dial=Ration().allows,
+    )
+    far = FarLinks(node_of("one"), 61_000, ends)
+    async with trio.open_nursery() as nursery:
+        for pause_s in (*[0.5] * 30, 900):
+            far.seek(node_of("two"), nursery)
+            await trio.sleep(pause_s)
+        nursery.cancel_scope.cancel()
+    assert len(waits) > 10
+    assert all(one[1] == other[0] for one, other in pairwise(waits))
 
 
 async def test_a_machine_to_which_no_way_leads_is_named(
