@@ -19,7 +19,7 @@ import msgspec
 
 from simulations.lab.network import batch, bridge, forward, make_bridge, make_namespace
 from simulations.lab.places import PRIVATE_SUBNET, Box, BoxKind, NodePlaces
-from simulations.lab.shell import run
+from simulations.lab.shell import require, run
 
 _BETWEEN = "100.64.0."  # Between two boxes, as providers do it (RFC 6598).
 
@@ -34,6 +34,25 @@ _OUTER: dict[BoxKind, str | None] = {
     "double": _SYMMETRIC,
     "firewall": None,
 }
+
+_ROUTER = """
+table inet router {
+  chain opened { }
+  chain mapped { }
+  chain mapped_back { }
+  chain came { type nat hook prerouting priority dstnat; jump mapped; }
+  chain sent {
+    type nat hook postrouting priority srcnat
+    oifname outside snat ip to PUBLIC fully-random
+  }
+  chain passed {
+    type filter hook forward priority filter
+    jump opened
+    iifname outside ct state != { established, related } drop
+  }
+  chain received { type filter hook input priority filter; iifname outside drop; }
+}
+"""
 
 
 def make_node(node: NodePlaces, box: Box) -> None:
@@ -107,6 +126,41 @@ def change(node: NodePlaces, box: Box) -> None:
     new = node.box_file.with_suffix(".new")
     new.write_bytes(msgspec.json.encode(box))
     new.rename(node.box_file)
+
+
+def open_ports(node: NodePlaces, *, upnp: bool, pcp: bool) -> str:
+    """Make a site's gateway a router that opens ports on request; return its outside address.
+
+    It runs miniupnpd, which speaks NAT-PMP if it speaks PCP, and changes the ports of all other
+    connections. miniupnpd refuses a private address outside, so the site gets one that looks
+    public. Only the laboratory routes it. `change` undoes the router.
+    """
+    require("miniupnpd", purpose="a router that opens ports")
+    outer, inner = node.boxes
+    public = f"11.0.{node.site}.1"
+    batch(node.places.lan, [f"route replace {public} via {node.places.on_lan(100 + node.site)}"])
+    batch(outer, [f"route replace {public} via {_BETWEEN}2"])
+    batch(inner, [f"addr replace {public}/32 dev outside"])
+    _load(outer, "")
+    _load(inner, _ROUTER.replace("PUBLIC", public))
+    settings = {
+        "ext_ifname": "outside",
+        "ext_ip": public,
+        "listening_ip": _HOME,
+        "enable_upnp": "yes" if upnp else "no",
+        "enable_natpmp": "yes" if pcp else "no",
+        "secure_mode": "yes",
+        "upnp_table_name": "router",
+        "upnp_nat_table_name": "router",
+        "upnp_forward_chain": "opened",
+        "upnp_nat_chain": "mapped",
+        "upnp_nat_postrouting_chain": "mapped_back",
+    }
+    file = node.box_file.with_suffix(".conf")
+    file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()), "ascii")
+    pid = file.with_suffix(".pid")
+    run(["ip", "netns", "exec", inner, "miniupnpd", "-f", str(file), "-P", str(pid)])
+    return public
 
 
 def _rules(translation: str | None, loss: int) -> str:
