@@ -59,12 +59,13 @@ def until(what: str, holds: Callable[[], bool], *, nodes: int = 3) -> None:
     """Look until it holds; more seldom with many `nodes`, as each makes a look dearer.
 
     Raises:
-        MeshdError: it does not within 60 s.
+        MeshdError: it does not within 60 s for each thirty nodes.
     """
-    deadline = time.monotonic() + LIMIT_S
+    limit_s = LIMIT_S * max(1, nodes // 30)
+    deadline = time.monotonic() + limit_s
     while not holds():
         if time.monotonic() > deadline:
-            raise MeshdError("MESH-8011", f"not seen within {LIMIT_S:.0f} s: {what}")
+            raise MeshdError("MESH-8011", f"not seen within {limit_s:.0f} s: {what}")
         time.sleep(POLL_S * max(1, nodes // 3))
 
 

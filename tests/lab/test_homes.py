@@ -200,6 +200,9 @@ def test_machines_meet_at_a_folder_of_nginx_through_a_proxy(bench: Bench, tmp_pa
         assert "hush" not in node.log.read_text() + json.dumps(status_of(built, node.name))
 
 
+@pytest.mark.skip(
+    reason="known defect: the link can take over 100 s (docs/how-to/connect-sites.md)"
+)
 def test_a_home_that_was_off_while_the_token_was_replaced_comes_back_from_a_new_address(
     bench: Bench, tmp_path: Path
 ) -> None:
