@@ -256,6 +256,9 @@ def open_sockets(run_dir: Path) -> list[socket.socket]:
     return sockets
 
 
+_AGAIN_S = 0.2
+
+
 async def serve_api(
     readable: Readable, operable: Operable, sockets: Sequence[socket.socket]
 ) -> None:
@@ -274,10 +277,16 @@ async def _serve(served: Starlette, sock: socket.socket) -> None:
     config.graceful_timeout = 0.2
     app = wrap_app(served, config.wsgi_max_body_size, "asgi")  # type: ignore[arg-type]  # Starlette's ASGI types are wider.
     path = Path(sock.getsockname())
-    given = Sockets(secure_sockets=[], insecure_sockets=[sock], quic_sockets=[])
     try:
-        # Not `hypercorn.trio.serve`: it takes over descriptors and leaves their sockets open.
-        await worker_serve(app, config, sockets=given)
+        while True:
+            with sock.dup() as copy:
+                given = Sockets(secure_sockets=[], insecure_sockets=[copy], quic_sockets=[])
+                try:
+                    # Not `hypercorn.trio.serve`: it leaves the sockets that it takes over open.
+                    await worker_serve(app, config, sockets=given)
+                except Exception:  # noqa: BLE001 - Some malformed requests end all of hypercorn.
+                    config.errorlog.exception("a request ended the local API; it starts again")
+            await trio.sleep(_AGAIN_S)
     finally:
         _close(sock, path)
 

@@ -9,6 +9,7 @@ import re
 import socket
 import stat
 from collections.abc import AsyncIterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 
 import httpx
@@ -154,6 +155,36 @@ async def client(
 async def test_status_is_passed_on_as_it_is(client: httpx.AsyncClient) -> None:
     answer = await client.get("/v1/status")
     assert (answer.status_code, answer.json()["kind"]) == (200, "Status")
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        (
+            b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: Upgrade\r\nUpgrade: websocket\r\n"
+            b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: x\r\n\r\nmore"
+        ),
+        (
+            b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\4\0\0\0\0\0"
+            b"\0\0\x09\1\5\0\0\0\1\x82\x86\x04\x02/\xff\x01\x01x"
+        ),
+    ],
+    ids=["a WebSocket that talks too soon", "HTTP/2 with a path that is not ASCII"],
+)
+async def test_a_reader_cannot_end_the_daemon_with_a_malformed_request(
+    client: httpx.AsyncClient, tmp_path: Path, sent: bytes
+) -> None:
+    with trio.fail_after(PATIENCE_S):
+        async with await trio.open_unix_socket(tmp_path / "run" / "ro.sock") as stream:
+            await stream.send_all(sent)
+            await stream.send_eof()
+            with suppress(trio.BrokenResourceError):
+                _ = [part async for part in stream]
+        answer = None
+        while answer is None:
+            with suppress(httpx.TransportError):  # Connections of that moment are closed.
+                answer = await client.get("/v1/status")
+    assert answer.status_code == 200
 
 
 async def test_what_is_supposed_reaches_the_forecast(client: httpx.AsyncClient) -> None:
