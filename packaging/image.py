@@ -17,10 +17,10 @@ import tarfile
 from datetime import UTC, datetime
 from pathlib import Path
 
+from build import HOME, ROOT, fetch_debs, loader, moment_of, native_tree
 from formats import MACHINES
 from programs import run
 
-from build import HOME, ROOT, fetch_debs, loader, moment_of, native_tree
 from meshd import __version__
 
 NAME = f"localhost/meshd:{__version__}"
