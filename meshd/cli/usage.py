@@ -13,7 +13,7 @@ from meshd.errors import MeshdError, NotPermitted, UsageError
 _WORD = re.compile(r"'([^']*)'")
 
 _TAKES_AWAY = {
-    *("down", "exclude", "kill", "remove", "reset", "set", "wipe"),
+    *("down", "exclude", "forget", "kill", "remove", "reset", "set", "wipe"),
     *("--all-but", "--cluster-id", "--confirm-dead", "--dead", "--disks-kept", "--erase"),
     *("--force", "--from-snapshot", "--k3s", "--readdress", "--yes"),
 }
