@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -16,7 +15,7 @@ from meshd.config import Settings
 from meshd.errors import MeshdError
 from meshd.host.clock import read_moment
 from meshd.identity import Identity
-from meshd.k3s.environment import combined, read_surrounding
+from meshd.k3s.environment import combined, proxy_for, read_surrounding
 from meshd.k3s.stages import Tell
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.keyring import Keyring
@@ -67,17 +66,11 @@ def afar_of(settings: Settings, file: Path) -> Afar:
     return Afar(
         dht_nodes=first,
         url=url,
-        proxy=_proxy(url, variables) if url else None,
+        proxy=proxy_for(url, variables) if url else None,
         variables=variables,
         opens_port=settings.open_port and bool(first or url),
         file=file,
     )
-
-
-def _proxy(url: str, variables: Mapping[str, str]) -> str | None:
-    from meshd.daemon.reporting import proxy_for  # noqa: PLC0415  (httpx takes long to load)
-
-    return proxy_for(url, variables)
 
 
 def company_of(node: Node) -> Company:

@@ -11,7 +11,6 @@ import ssl
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from ipaddress import ip_address, ip_network
 from os import environ
 from socket import gaierror
 from urllib.parse import urlsplit
@@ -23,7 +22,7 @@ from cryptography import x509
 
 from ledger import Moment
 from meshd.config import Settings, secrets_of
-from meshd.k3s.environment import combined, read_surrounding
+from meshd.k3s.environment import combined, proxy_for, read_surrounding
 from meshd.k3s.paths import K3sPaths
 from meshd.observe.redaction import Redaction
 from meshd.report import NUMBER_MAX, ROUTE, Answer, Json, Signer, one_line, pack, report_of
@@ -210,27 +209,6 @@ class Reporter:
             with trio.move_on_after(1) as scope:
                 scope.shield = True
                 await client.aclose()
-
-
-def proxy_for(url: str, variables: Mapping[str, str]) -> str | None:
-    """Return the proxy that k3s would take to `url` (golang.org/x/net/http/httpproxy)."""
-    parts = urlsplit(url)
-    host, port = parts.hostname or "", f":{parts.port or 443}"
-    proxy = variables.get("HTTPS_PROXY")
-    exceptions = ("localhost", "127.0.0.0/8", "::1", *variables.get("NO_PROXY", "").split(","))
-    if not proxy or any(
-        _covers(one.strip().lower().removesuffix(port), host) for one in exceptions
-    ):
-        return None
-    return proxy if "://" in proxy else f"http://{proxy}"
-
-
-def _covers(exception: str, host: str) -> bool:
-    try:
-        return ip_address(host) in ip_network(exception.strip("[]"), strict=False)
-    except ValueError:
-        domain = exception.lstrip("*.")
-        return exception in ("*", host) or bool(domain and host.endswith(f".{domain}"))
 
 
 def _gist(picture: Json) -> object:

@@ -10,7 +10,9 @@ import hashlib
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
+from ipaddress import ip_address, ip_network
 from pathlib import Path
+from urllib.parse import urlsplit
 
 SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """What k3s needs at least: iptables, mount and modprobe are no program of every user's."""
@@ -192,3 +194,24 @@ def _spellings(plain: str) -> tuple[str, str]:
 def _united(*lists: str) -> list[str]:
     """Return the entries of lists that are parted by commas or spaces, each once."""
     return list(dict.fromkeys(part for one in lists for part in re.split(r"[,\s]+", one) if part))
+
+
+def proxy_for(url: str, variables: Mapping[str, str]) -> str | None:
+    """Return the proxy that k3s would take to `url` (golang.org/x/net/http/httpproxy)."""
+    parts = urlsplit(url)
+    host, port = parts.hostname or "", f":{parts.port or 443}"
+    proxy = variables.get("HTTPS_PROXY")
+    exceptions = ("localhost", "127.0.0.0/8", "::1", *variables.get("NO_PROXY", "").split(","))
+    if not proxy or any(
+        _covers(one.strip().lower().removesuffix(port), host) for one in exceptions
+    ):
+        return None
+    return proxy if "://" in proxy else f"http://{proxy}"
+
+
+def _covers(exception: str, host: str) -> bool:
+    try:
+        return ip_address(host) in ip_network(exception.strip("[]"), strict=False)
+    except ValueError:
+        domain = exception.lstrip("*.")
+        return exception in ("*", host) or bool(domain and host.endswith(f".{domain}"))

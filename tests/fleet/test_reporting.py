@@ -20,9 +20,10 @@ import pytest
 import trio
 
 from meshd.daemon import reporting
-from meshd.daemon.reporting import Cluster, Reporter, proxy_for
+from meshd.daemon.reporting import Cluster, Reporter
 from meshd.fleet import serve
 from meshd.host.clock import read_moment
+from meshd.k3s.environment import proxy_for
 from meshd.k3s.paths import K3sPaths
 from meshd.report import PACKED_MAX_BYTES, Json, Report, pack, report_of, unpack
 from simulations.shops import Invented
