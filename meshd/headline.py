@@ -129,7 +129,7 @@ def _rolling_back(status: Status, nodes: Sequence[PeerStatus]) -> Headline | Non
 
 
 def _forming(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStatus]) -> Headline:
-    first, here = status.genesis.initialiser, len(nodes) - len(gone)
+    first, here = status.genesis.initialiser, [one for one in nodes if one not in gone]
     title = f"{forming(status.genesis.phase, first, the='The')}."
     if (error := _first_error(status)) is not None:
         return _bad(error, title)
@@ -137,8 +137,9 @@ def _forming(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerSta
         title = f"{first} was to start the cluster, and is not heard."
         return _bad(title, "If it stays away, the others start again without it.")
     if first is None:
-        are = "machine is" if here == 1 else "machines are"
-        return _wait(title, f"{here} {are} here, and {status.network.quorum} must agree.")
+        voters = [one for one in here if one.may_vote]
+        which = _count(len(voters), "machine") + ("" if voters == here else " with a vote")
+        return _wait(title, f"{which} {_are(voters)} here, and {status.network.quorum} must agree.")
     ready, seats = status.cluster.control_plane_ready, status.cluster.control_plane_seats
     return _wait(title, f"{ready} of {seats} servers are ready.")
 
@@ -279,7 +280,8 @@ def _stuck(
     cure = f"Bring back {_names([one for one in gone if not one.removed] or gone, 'or')}"
     if left >= needed:
         title = f"The cluster is stalled: k3s is not ready on {_names(missing)}."
-        cure = "`meshd status` there says why"
+        is_here = status.node.id in [one.id for one in missing]
+        cure = 'The line "waiting" says why' if is_here else "`meshd status` there says why"
         if any(one.code == "MESH-3319" for one in status.health):
             cure = "Databases are missing: the error below says what to do"
     return _bad(title, f"Pods keep running, but nothing can be changed. {cure}.")

@@ -45,7 +45,7 @@ from meshd.schema import (
     PortsRecord,
 )
 from meshd.times import soon
-from roles import Finding, GenesisPhase, RoleWish, read_record
+from roles import Finding, GenesisPhase, RoleWish, is_willing, read_record
 from roles.seats import read_seats
 
 Role = Literal["control-plane", "worker", "none"]
@@ -140,6 +140,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     was_server: bool = False  # It has lost its seat, and has not run as a worker since.
     software: str | None = None  # Its meshd: "meshd 0.2.0".
     k3s_version: str | None = None  # That runs there; another one may be installed by now.
+    may_vote: bool = False  # Its token and role give it a vote, so it counts towards `nodes_max`.
     site: str | msgspec.UnsetType = msgspec.UNSET  # Equal on one LAN; left out if all are on one.
 
 
@@ -329,6 +330,7 @@ def _peer(
         was_server=role == "worker" and bool(record and record.seat in ("initialiser", "server")),
         software=(facts.software or None) if facts is not None else None,
         k3s_version=(record.version or None) if record is not None else None,
+        may_vote=known.candidate is not None and is_willing(known.candidate),
         site=known.location.site or msgspec.UNSET,
     )
 

@@ -280,7 +280,7 @@ def _spread(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
     chosen = min(able, key=lambda seat: max(now, view.remedies[seat.node] + for_s))
     name, at = chosen.node_name, Instant(view.remedies[chosen.node] + for_s)
     if now < at:
-        text = f"{name} to have been here for {for_s:.0f} s"
+        text = _to_be_seen(name, for_s)
         yield Wait(text, until=at, then=f"{name} takes a seat from a site with too many")
     yield from _unsteady(view, now)
     yield Work(seat=chosen, comes=True, why=TO_SPREAD)
@@ -317,9 +317,14 @@ def _newcomer(
     """Yield the wait for a machine that is here, and was not watched for long enough."""
     if (heir := _heir(view, now, beside=beside, needed=needed)) is not None:
         name, at = heir
-        for_s = view.patience.watched_s(beside)
-        text = f"{name} to have been here for {for_s:.0f} s"
+        text = _to_be_seen(name, view.patience.watched_s(beside))
         yield Wait(text, until=at, then=f"{name} {does}")
+
+
+def _to_be_seen(name: str, for_s: float) -> str:
+    """The watch begins afresh with each controller, so the machine may have been here for long."""
+    length = f"{for_s:.0f} s" if for_s % 60 else f"{for_s / 60:.0f} min"
+    return f"{name} to be seen for {length} without a break"
 
 
 def _heir(

@@ -269,7 +269,8 @@ def _servers(status: Json) -> tuple[str, list[str]]:
     elif each_server := _each_server(status):
         endpoint = each_server[0][1] if each_server[0][1] in urls else endpoint
     elif problem := status["vip"].get("problem"):
-        _hint(f"the virtual address {status['vip']['address']} {problem}: {endpoint} is written")
+        _hint(f"the virtual address {status['vip']['address']} {problem}")
+        _hint(f"so {endpoint} is written: run this again once the virtual address answers")
     return str(endpoint), [url for url in urls if url != endpoint]
 
 

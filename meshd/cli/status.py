@@ -95,8 +95,10 @@ def _summary(content: Json, *, wide: bool) -> str:
     if node["waiting_for"]:
         lines.append(("waiting", cell(node["waiting_for"])))
     ready = f"control plane {cluster['control_plane_ready']}/{seats_in(content)} ready"
+    if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
+        ready += f" ({cluster['control_plane_wanted']} wanted)"
     if cluster["nodes_ready"] is not None:
-        ready += f", {cluster['nodes_ready']} nodes ready"
+        ready += f", {cluster['nodes_ready']} node{'s' * (cluster['nodes_ready'] != 1)} ready"
         gone = [one["k3s"] == "ready" for one in content["nodes"] if one["state"] == "failed"]
         if any(gone) and cluster["nodes_ready"] > len(content["nodes"]) - len(gone):
             ready += " (Kubernetes notices a loss after a minute)"
@@ -147,10 +149,15 @@ def seats_in(content: Json) -> int:
 
 
 def _bounds(content: Json) -> str:
-    """Return who has to agree: of interest as long as there is something to agree on."""
+    """Return how many machines must agree; once they have, how many have used the token."""
     network = content["network"]
     if content["genesis"]["phase"] == "formed":
-        return ""
+        most = network["nodes_max"]
+        used = sum(node.get("may_vote", 0) for node in content["nodes"])  # Older daemons: none.
+        if most in (None, 1) or not used:
+            return ""
+        have = "has" if used == 1 else "have"
+        return f"   its token is for {most} machines, and {used} {have} used it"
     if network["quorum"] == 1:
         return "   no other machine is needed to start the cluster"
     agree = f"{network['quorum']} machines must agree on which one starts the cluster"
@@ -209,15 +216,18 @@ def _nodes(content: Json, *, wide: bool) -> str:
         row = [f"{node['name']}{mark}", node["role"], state, path, rtt]
         unheard = node["state"] == "suspect" and node["path"] is None
         gone = unheard or node["state"] in ("failed", "left")  # What it said may no longer be true.
-        k3s = _lasting(content, node["k3s"], node["k3s_since_ms"])
-        row += [node["node_ip"], f"was {node['k3s']}" if gone else k3s]
+        k3s = "not started" if node["k3s"] == "absent" else node["k3s"]
+        row += [
+            node["node_ip"],
+            f"was {k3s}" if gone else _lasting(content, k3s, node["k3s_since_ms"]),
+        ]
         rows.append([*row, node["id"], node["waiting_for"]] if wide else row)
     return table(head, rows)
 
 
 def _lasting(content: Json, word: str, since_ms: int | None) -> str:
     """Return a word with how long that has been so, if it is to pass."""
-    if word in ("alive", "ready", "absent") or since_ms is None:
+    if word in ("alive", "ready", "not started") or since_ms is None:
         return word
     return f"{word} {span(max(content['at_ms'] - since_ms, 0) / 1000)}"
 

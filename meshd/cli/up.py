@@ -19,13 +19,16 @@ import click
 from meshd.cli import services
 from meshd.cli.options import KAIROS_MARK, duration, state_dir_option
 from meshd.cli.output import run_dir_option
-from meshd.cli.wait import GOALS, wait_until
-from meshd.errors import MeshdError, NotPermitted
+from meshd.cli.wait import ADDRESS_TAKEN, GOALS, wait_until
+from meshd.errors import MeshdError, NotPermitted, TimedOut
 
 INSTALL = (
     "curl -sfL https://get.k3s.io | INSTALL_K3S_SKIP_ENABLE=true INSTALL_K3S_SKIP_START=true sh -"
 )
 """Puts k3s there without starting it (k3s install.sh)."""
+
+ADDRESS_S = 60.0
+"""For the virtual address. After a power cut kube-vip took it within 24 s of its server's Ready."""
 
 UNITS = Path("/etc/systemd/system")
 KAIROS_AGENT = Path("/usr/bin/kairos-agent")
@@ -82,7 +85,16 @@ def up(
     if not dry_run:
         # OpenRC does not wait until a daemon answers.
         wait_until(GOALS["ready"], timeout_s, run_dir, unreachable_s=timeout_s)
-        print("ready: `meshd status` shows the cluster")
+        print(_last_word(min(timeout_s, ADDRESS_S), run_dir))
+
+
+def _last_word(timeout_s: float, run_dir: Path) -> str:
+    """Wait for the virtual address, too: without it `meshd kubeconfig` names a single server."""
+    try:
+        wait_until((ADDRESS_TAKEN,), timeout_s, run_dir)
+    except TimedOut:
+        return "ready, except for the virtual address: `meshd status` says why"
+    return "ready: `meshd status` shows the cluster"
 
 
 def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Iterator[Shortfall]:

@@ -160,13 +160,17 @@ def control_plane(content: Json) -> str | None:
     late = [one["name"] for one in seats if one["name"] not in lost and one["k3s"] != "ready"]
     why = f"; not heard: {', '.join(lost)}" if lost else ""
     why += f"; k3s is not ready on {', '.join(late)}" if late else ""
+    if lost and _own_k3s(content) is None:
+        why += ". This machine is ready, and needs nothing more"
     return f"{have} of {want} control-plane nodes are Ready{why}"
 
 
 def ready(content: Json) -> str | None:
     """The cluster is formed, and its control plane and this node are Ready in Kubernetes."""
-    if missing := formed(content) or control_plane(content):
-        return missing
+    return formed(content) or control_plane(content) or _own_k3s(content)
+
+
+def _own_k3s(content: Json) -> str | None:
     own = next((node for node in content["nodes"] if node["path"] == "self"), None)
     if content["node"]["role"] != "none" and (own is None or own["k3s"] != "ready"):
         state = own["k3s"] if own else "unknown"
@@ -187,6 +191,9 @@ _MET = WaitStep(label="another node", missing=met)
 _PLAN = WaitStep(label="a plan", missing=planned)
 _FORMED = WaitStep(label="the cluster to form", missing=formed)
 _VIP = WaitStep(label="the virtual address to answer", missing=vip)
+ADDRESS_TAKEN = WaitStep(label=_VIP.label, missing=lambda content: content["vip"].get("problem"))
+"""As the daemon sees it; done at once if there is no virtual address."""
+
 GOALS: dict[str, tuple[WaitStep, ...]] = {
     "joined": (_MET, WaitStep(label="its ledger", missing=joined)),
     "formed": (_MET, _PLAN, _FORMED),

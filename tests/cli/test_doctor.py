@@ -341,3 +341,14 @@ def test_each_code_belongs_to_one_check() -> None:
     assert check_of("MESH-3110") == "ports of k3s"
     assert check_of("MESH-3112") == "address"
     assert {check_of(f"MESH-{first}999") for first in range(1, 8)} < set(CHECKS)
+
+
+@pytest.mark.parametrize(("status", "word"), [(FORMED, "WARN"), (WAITING, "SKIP")])
+def test_a_virtual_address_that_does_not_answer_yet_is_not_ok(
+    meshd: Meshd, bench: Bench, daemon: FakeDaemon, status, word: str
+) -> None:
+    bench.sets(kubevip={"eip": VIP})
+    vip = {**FORMED["vip"], "holder": None, "problem": "does not answer"}
+    daemon.status = {**status, "vip": vip}
+    (row,) = (one for one in examined(meshd)["checks"] if one["check"] == "virtual address")
+    assert (row["status"], row["seen"]) == (word, "10.0.0.50 does not answer")

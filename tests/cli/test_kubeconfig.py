@@ -92,7 +92,8 @@ def test_without_a_holder_of_the_vip_it_is_for_the_server_that_answers(
     ran = meshd("kubeconfig")
     assert "server: https://10.0.0.11:6443" in ran.out
     assert ran.err == (
-        "the virtual address 10.0.0.50 does not answer: why: https://10.0.0.11:6443 is written\n"
+        "the virtual address 10.0.0.50 does not answer: why\n"
+        "so https://10.0.0.11:6443 is written: run this again once the virtual address answers\n"
     )
     server.status = {**FORMED, "cluster": {**cluster, "endpoint": None, "servers": []}}
     ran = meshd("kubeconfig")

@@ -19,7 +19,7 @@ FORMED_TABLE = """\
 k3s is not ready on cell-1.
 The cluster works, with 2 of 3 servers. It cannot lose another server.
 
-network  oak-7f3a9c12
+network  oak-7f3a9c12   its token is for 5 machines, and 2 have used it
 node     n1   control-plane, started the cluster   up 5m11s
 phase    steady   the cluster has formed
 cluster  https://10.0.0.50:6443   control plane 3/3 ready, 4 nodes ready   k3s version \
@@ -46,7 +46,7 @@ vip      none configured
 ledger   41 entries
 
 NODE  ROLE  STATE  PATH  RTT  IP         K3S
-n1 *  -     alive  self  -    10.0.0.11  absent
+n1 *  -     alive  self  -    10.0.0.11  not started
 
 # warning[MESH-3102]: no seed answers
 #   fix: check p2p.meshd.seeds
@@ -116,7 +116,7 @@ def test_a_cluster_is_called_what_people_call_it(meshd: Meshd, daemon: FakeDaemo
     daemon.status = {**FORMED, "network": {**FORMED["network"], "name": "Shop 117,\x1b[31m Leeds"}}
     network = next(one for one in meshd("status").out.splitlines() if one.startswith("network"))
     assert network.startswith("network  Shop 117,")
-    assert network.endswith(" Leeds (oak-7f3a9c12)")
+    assert " Leeds (oak-7f3a9c12) " in network
     assert "\x1b" not in network
 
 
@@ -314,3 +314,24 @@ def test_an_error_of_the_daemon_is_exit_1_with_its_words(meshd: Meshd, daemon: F
     assert "error[MESH-7013]: the daemon answered 500 to /v1/status\n  cause: out of order" in (
         ran.err
     )
+
+
+def line_of(meshd: Meshd, label: str) -> str:
+    return next(line for line in meshd("status").out.splitlines() if line.startswith(label))
+
+
+def test_it_counts_the_machines_that_have_used_the_token(meshd: Meshd, daemon: FakeDaemon) -> None:
+    gone = {**FORMED["nodes"][0], "id": "12D3KooWDDDD4444", "state": "failed", "removed": True}
+    daemon.status = {**FORMED, "nodes": [*FORMED["nodes"], gone]}
+    assert line_of(meshd, "network").endswith("its token is for 5 machines, and 3 have used it")
+    daemon.status = {**FORMED, "network": {**FORMED["network"], "nodes_max": None}}
+    assert line_of(meshd, "network") == "network  oak-7f3a9c12"
+    old = [{k: v for k, v in one.items() if k != "may_vote"} for one in FORMED["nodes"]]
+    daemon.status = {**FORMED, "nodes": old}
+    assert line_of(meshd, "network") == "network  oak-7f3a9c12"
+
+
+def test_fewer_servers_than_wanted_do_not_look_complete(meshd: Meshd, daemon: FakeDaemon) -> None:
+    counts = {"control_plane_ready": 2, "control_plane_seats": 2, "control_plane_wanted": 3}
+    daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], **counts, "nodes_ready": 1}}
+    assert "control plane 2/2 ready (3 wanted), 1 node ready" in line_of(meshd, "cluster")

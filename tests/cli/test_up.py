@@ -11,7 +11,7 @@ from meshd.config.placing import in_order
 from meshd.k3s.credentials import prepare_secrets
 from meshd.k3s.fitness import ROOM_BYTES, unfit
 from tests.cli.conftest import Machine, Meshd
-from tests.cli.fake_daemon import FakeDaemon
+from tests.cli.fake_daemon import FORMED, FakeDaemon
 
 STARTED = ["daemon-reload", "enable meshd.service", "restart meshd.service"]
 
@@ -214,3 +214,26 @@ def test_a_file_is_checked_among_the_others_in_their_order(
     place = Path("/etc/meshd/config.d/meshd.yaml")
     found = in_order([Path(one) for one in there], Path("given"), place)
     assert found == [Path(one) for one in expected]
+
+
+NO_ADDRESS = {**FORMED, "vip": {**FORMED["vip"], "problem": "does not answer: why"}}
+
+
+def test_it_waits_for_the_virtual_address_that_the_next_command_writes_down(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
+    answers = [NO_ADDRESS, NO_ADDRESS, NO_ADDRESS, FORMED]
+    daemon.status = lambda: answers.pop(0)
+    ran = meshd("up", "--config", str(machine.given))
+    assert (ran.code, answers) == (0, [])
+    assert ran.out.endswith("ready: `meshd status` shows the cluster\n")
+
+
+def test_a_virtual_address_that_stays_away_is_named_and_no_failure(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon
+) -> None:
+    daemon.status = NO_ADDRESS
+    ran = meshd("up", "--config", str(machine.given), "--timeout", "0")
+    assert ran.code == 0
+    assert ran.out.endswith("ready, except for the virtual address: `meshd status` says why\n")

@@ -228,3 +228,16 @@ def test_the_slower_the_answers_the_rarer_the_questions(
         assert meshd("wait", "--for", "formed").code == 0
     quick, slow, slowest = slept
     assert quick < slow < slowest < 10
+
+
+def test_a_ready_machine_says_so_while_it_waits_for_a_lost_server(
+    meshd: Meshd, daemon: FakeDaemon
+) -> None:
+    daemon.status = {
+        **FORMED,
+        "cluster": {**FORMED["cluster"], "control_plane_ready": 2},
+        "nodes": [{**FORMED["nodes"][0], "state": "failed"}, FORMED["nodes"][1]],
+    }
+    ran = meshd("wait", "--for", "ready", "--timeout", "0")
+    assert ran.code == 5, "whoever upgrades one machine after the other must not go on"
+    assert "not heard: n2. This machine is ready, and needs nothing more" in ran.err

@@ -283,3 +283,33 @@ def test_missing_databases_send_nobody_from_server_to_server() -> None:
             known.k3s, state="failed", endpoint=None, no_database=True
         )
     assert "Databases are missing" in told(status_in(world, worker))[2]
+
+
+def test_machines_without_a_vote_are_not_counted_among_those_that_must_agree() -> None:
+    status = status_in(world_after(20.0, machines=2), 0)
+    assert [one.may_vote for one in status.nodes] == [True, True]
+
+    def detail(*votes: bool) -> str:
+        nodes = (msgspec.structs.replace(status.nodes[0], may_vote=one) for one in votes)
+        return told(msgspec.structs.replace(status, nodes=tuple(nodes)))[2]
+
+    assert detail(True, False, False, False) == "1 machine with a vote is here, and 3 must agree."
+    assert detail(True, True, False) == "2 machines with a vote are here, and 3 must agree."
+    assert detail(False) == "0 machines with a vote are here, and 3 must agree."
+
+
+def test_a_machine_does_not_send_its_reader_to_itself() -> None:
+    world = world_after(120.0)
+    (server, *_), (worker, _) = seats(world)
+
+    def cure(seen_from: int) -> str:
+        status = status_in(world, seen_from)
+        failed = {"k3s": "failed", "k3s_since_ms": status.at_ms - 60_000}
+        nodes = tuple(
+            msgspec.structs.replace(one, **failed) if one.role == "control-plane" else one
+            for one in status.nodes
+        )
+        return told(msgspec.structs.replace(status, nodes=nodes))[2]
+
+    assert cure(worker).endswith("`meshd status` there says why.")
+    assert cure(server).endswith('The line "waiting" says why.')

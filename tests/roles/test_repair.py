@@ -139,7 +139,7 @@ def where_it_could_cost_a_loss_a_newcomer_is_watched_for_long() -> None:
     world = World(Random(1), size=3, servers=1, target=3, faults=False)
     world.run(PATIENCE.settled_s - 20.0)
     assert world.done == []
-    assert world.waits == "n1 to have been here for 120 s"
+    assert world.waits == "n1 to be seen for 2 min without a break"
     world.run(200.0)
     assert len(world.members) == 3
 

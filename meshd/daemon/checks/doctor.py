@@ -222,6 +222,10 @@ def _hear(status: Mapping[str, Any], notes: Notes) -> None:
     notes.say("ports of k3s", "OK", "no other program has them")
     if vip["address"] is None:
         notes.say("virtual address", "SKIP", "none is set")
+    elif vip.get("problem"):
+        seen = f"{vip['address']} {vip['problem']}"
+        fix = "`meshd explain vip` says more" if formed else None
+        notes.say("virtual address", "WARN" if formed else "SKIP", seen, fix)
     else:
         holder = f", held by {vip['holder']}" if vip["holder"] else ""
         notes.say("virtual address", "OK", f"{vip['address']}{holder}")
