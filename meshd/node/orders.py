@@ -379,7 +379,7 @@ def _version_at(directory: Directory, order: ClusterOrder) -> str:
 def servers_to_join(directory: Directory, standing: Standing) -> tuple[str, ...]:
     """Return the node addresses of servers that this node can join now, the initialiser's first.
 
-    Once formed, those whose API answers, and of them those not seen as dead. If there are none: all
+    Once formed, those whose API answers, and of them those that are heard. If there are none: all
     other seats. After a power cut they are on their way back, and an etcd without a majority
     answers only once enough have started. After a reset a seat may still have its old database:
     only those that had the new one.
@@ -394,7 +394,8 @@ def servers_to_join(directory: Directory, standing: Standing) -> tuple[str, ...]
     others.sort(key=lambda seat: seat.node != plan.initialiser)  # Stable: then in plan order.
     serving = [s for s in others if _serves(directory[s.node], plan, standing)]
     alive = [seat for seat in serving if not directory[seat.node].is_gone]
-    chosen = alive or serving
+    present = directory.present()  # A newcomer has not seen a server die that was dead before.
+    chosen = [seat for seat in alive if seat.node in present] or alive or serving
     if not chosen:
         chosen = [seat for seat in others if _may_have_it(directory, seat.node, standing)]
     return tuple(seat.node_ip for seat in chosen)

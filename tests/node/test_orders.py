@@ -199,3 +199,14 @@ def test_once_the_token_was_replaced_servers_know_whose_nodes_may_be() -> None:
     assert belonging(FORMED, has_roll=True) == Belonging(
         members=tuple(names[:3]), outside=(names[3],)
     )
+
+
+def test_a_newcomer_is_not_sent_to_a_server_that_died_before_it_came() -> None:
+    """It never had a link that could fail, and that server's last record says that it answers."""
+    found = people.directory(3)
+    for number in (0, 1, 2):
+        found[people.IDS[number]].k3s = people.record(serves=number)
+    dead = found[people.IDS[0]]
+    dead.connected, dead.link = False, None
+    order = order_for(found, wish="auto", standing=FORMED, sealed=TOKENS)
+    assert order.join == ("10.0.0.11", "10.0.0.12")
