@@ -13,6 +13,7 @@ from dataclasses import dataclass, replace
 import msgspec
 
 from ledger import NodeId
+from meshd.headline import NAMED_MAX
 from meshd.node import Node, at_site, heirs_of, ranked_spares, ready_spares, site_name, sites_of
 from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
@@ -296,7 +297,11 @@ def _succession(
     takers = [able[one] for one in heirs_of(directory, plan, gone, [*able])]
     names = " and ".join(map(directory.name, gone))
     if not takers:
-        text = f"no other machine can take the place of {names}"
+        unfit = dict(spares.refused) | {
+            one.node: "its k3s is not ready yet" for one in spares.eligible if one.node not in able
+        }
+        why = [f"; {directory.name(one)}: {reason}" for one, reason in sorted(unfit.items())]
+        text = f"no other machine can take the place of {names} now{''.join(why[:NAMED_MAX])}"
     elif math.isinf(after_s):
         text = f"no other machine takes the place of {names}: p2p.meshd.repair_after is 0s"
     else:

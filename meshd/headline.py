@@ -19,12 +19,17 @@ from roles.ranking import failures_tolerated
 SETTLES_S = 10.0
 """After the loss of a server the others answered nothing for 2 to 6 s (measured)."""
 
+STARTS_S = 120.0
+"""After a roll-back all servers were ready within 72 s (measured with a real k3s)."""
+
 GIVEN_UP_S = 86_400.0
 """Nobody misses a worker that has been silent for longer. A guess."""
 
 NAMED_MAX = 3
 
 _SOON_CLEAR = "Within seconds it is clear whether that is a fault."
+
+_STALLED = "Pods keep running, but nothing can be changed."
 
 _FORMING = {
     "discovering": "{the} machines look for one another",
@@ -160,8 +165,10 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     can = f"can lose {_count(spare, 'more server' if len(serving) < seats else 'server')}"
     room = can if spare else "cannot lose another server"
     if wrong:
-        works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
+        seen = f", with {len(serving)} of {seats} servers" if 2 * len(serving) > seats else ""
+        works = f"The cluster works{seen}. It {room}."
         works += f" k3s on {_names(stopped)} is not seen." if stopped else ""
+        works += _promise(status, [one for one in lost if one in servers]) if seen else ""
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
@@ -173,6 +180,14 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
         room = "has one server, and stalls without it"
     more = "".join(f" {text}" for text in _besides(status, nodes, replaced))
     return Headline(tone="well", title="The cluster runs.", detail=f"It {room}.{more}")
+
+
+def _promise(status: Status, lost: Sequence[PeerStatus]) -> str:
+    """Say that a lost server is replaced, until the count begins: Kubernetes must miss it, too."""
+    is_counted = status.repair is not None and bool(status.repair.then or status.repair.doing)
+    if len(lost) != 1 or not status.cluster.spares or is_counted:
+        return ""
+    return " If it stays away, a worker takes its place."
 
 
 def _is_repaired(status: Status, seats: int, lost: Sequence[PeerStatus]) -> bool:
@@ -268,23 +283,42 @@ def _stuck(
         one.k3s_since_ms if one.state in ("alive", "suspect") else one.since_ms for one in missing
     ]
     newest = max((one for one in since if one is not None), default=0)
-    if abs(status.at_ms - newest) < SETTLES_S * 1000:  # Of their clocks, which may be wrong.
+    age_s = abs(status.at_ms - newest) / 1000  # By their clocks, which may be wrong.
+    if left >= needed:
+        return _not_ready(status, [one for one in missing if one not in gone], age_s)
+    if age_s < SETTLES_S:
         title = f"{_names(missing)} {'does' if len(missing) == 1 else 'do'} not answer."
-        settles = "The servers settle that among themselves within seconds."
-        return _wait(title, settles if left >= needed else _SOON_CLEAR)
+        return _wait(title, _SOON_CLEAR)
     stopped = [one for one in gone if one.state == "left" and not one.removed]
     if left == 0 and len(stopped) >= needed:  # Else a server would know whether their k3s runs.
         stalled = "If k3s was stopped there, too, the cluster is stalled. `meshd up` starts both."
         return _bad(f"meshd is stopped on {_names(stopped)}.", stalled)
     title = f"The cluster is stalled: it has {left} of {seats} servers, and needs {needed}."
     cure = f"Bring back {_names([one for one in gone if not one.removed] or gone, 'or')}"
-    if left >= needed:
-        title = f"The cluster is stalled: k3s is not ready on {_names(missing)}."
-        is_here = status.node.id in [one.id for one in missing]
-        cure = 'The line "waiting" says why' if is_here else "`meshd status` there says why"
-        if any(one.code == "MESH-3319" for one in status.health):
-            cure = "Databases are missing: the error below says what to do"
-    return _bad(title, f"Pods keep running, but nothing can be changed. {cure}.")
+    return _bad(title, f"{_STALLED} {cure}.")
+
+
+def _not_ready(status: Status, late: Sequence[PeerStatus], age_s: float) -> Headline:
+    """Say that enough servers are heard, and k3s is ready on too few of them.
+
+    One that stays ready has a majority: after a reset etcd begins with a single member.
+    """
+    names, answers = _names(late), "The cluster answers, but cannot lose a server."
+    lacks_databases = any(one.code == "MESH-3319" for one in status.health)
+    starts = all(one.k3s in ("absent", "waiting", "starting") for one in late)
+    if starts and age_s < STARTS_S and not lacks_databases:
+        until = "Nothing can be changed until enough servers are ready."
+        return _wait(f"k3s is starting on {names}.", answers if _serving(status) else until)
+    if age_s < SETTLES_S:
+        settles = "The servers settle that among themselves within seconds."
+        return _wait(f"k3s does not answer on {names}.", settles)
+    is_here = status.node.id in [one.id for one in late]
+    cure = 'The line "waiting" says why.' if is_here else "`meshd status` there says why."
+    if lacks_databases:
+        cure = "Databases are missing: the error below says what to do."
+    elif _serving(status):
+        return _bad(f"k3s is not ready on {names}.", f"{answers} {cure}")
+    return _bad(f"The cluster is stalled: k3s is not ready on {names}.", f"{_STALLED} {cure}")
 
 
 def _is_missed(status: Status, one: PeerStatus) -> bool:

@@ -119,7 +119,7 @@ def _machine(node: Node, one: PeerStatus, short: Short, *, site: NodeId, is_firs
         "role": one.role,
         "first": is_first,
         "state": one.state,
-        "since_ms": one.since_ms,
+        "since_ms": None if one.since_before else one.since_ms,
         "says": _says(node.directory, one),
         "k3s": one.k3s,
         "k3s_since_ms": one.k3s_since_ms,

@@ -134,6 +134,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     lan: bool = False  # It is on a LAN with this node.
     carries: int = 0  # How many connections between other nodes it passes on.
     since_ms: int | None = None  # Since when it is in this `state`, as seen from here.
+    since_before: bool = False  # It may have been so for longer: this daemon never heard it.
     k3s_since_ms: int | None = None  # Since when its k3s is as it is, as that node says.
     waiting_on: tuple[NodeId, ...] = ()
     removed: bool = False  # It was taken out of the cluster on purpose, and is not heard.
@@ -322,6 +323,7 @@ def _peer(
         lan=shares_lan(node.directory, known),
         carries=carried[known.node],
         since_ms=known.since_ms(now),
+        since_before=not known.was_alive and known.node not in present,
         # A time of a clock that was never set says nothing.
         k3s_since_ms=record.since_ms if record and record.since_ms >= CLOCK_MIN_MS else None,
         waiting_on=on,

@@ -88,7 +88,7 @@ def rank(
 
 def _away_from(vip: str, home: Sequence[Candidate]) -> str:
     names = ", ".join(sorted(candidate.shown for candidate in home))
-    return f"it is not on the LAN of {names}, where the virtual address {vip} is"
+    return f"it is not seen on the LAN of {names}, where the virtual address {vip} is"
 
 
 def _moved(best: Sequence[Candidate], chosen: Sequence[Candidate]) -> dict[NodeId, str]:
@@ -255,10 +255,10 @@ def _joined_directly(ranked: Sequence[Candidate]) -> tuple[list[Candidate], dict
 
 
 def _out_of_reach(candidate: Candidate, others: Sequence[Candidate]) -> str:
-    """Say that only relays, or long lines, join a candidate with some of the others; name these."""
+    """Say to which of the others a candidate has no direct link, or only a long line."""
     relayed = sorted(other.shown for other in others if other.node in candidate.apart)
     if relayed:
-        return f"it reaches {', '.join(relayed)} only through relays"
+        return f"it has no direct link to {', '.join(relayed)}"
     far = sorted(other.shown for other in others if other.node in candidate.location.far)
     return f"a round trip to {', '.join(far)} takes more than {FAR_MS} ms"
 

@@ -250,7 +250,8 @@ def _resize(view: RepairView, now: Instant) -> Iterator[Work | Wait]:
                 name = seat.node_name
                 yield Wait(f"Kubernetes to notice that {name} is gone; that takes up to a minute")
         needed = 1 + stay % 2  # Of two servers none may fail, so one alone is not begun with.
-        yield from _newcomer(view, now, beside=beside, does="becomes a server", needed=needed)
+        does = f"takes the place of {barred[0].node_name}" if barred else "becomes a server"
+        yield from _newcomer(view, now, beside=beside, does=does, needed=needed)
     if barred and len(view.seats) <= target:
         yield _lack(view, f"a machine that can take the place of {barred[0].node_name}")
     if barred or stay > target:
@@ -452,7 +453,8 @@ def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart 
     due = [seat for seat in living if seat.node in view.restarts]
     if not due or not all(one.is_voter for one in view.members):
         return
-    then = f"k3s on {due[0].node_name} is restarted"
+    first = min(due, key=lambda seat: seat.node != view.me)  # As in `_in_turn`.
+    then = f"k3s on {first.node_name} is restarted"
     if late := [seat for seat in living if not view.steady(seat, now)]:
         down = [seat for seat in late if seat.node not in view.working]
         since = None if down else max(view.working[seat.node] for seat in late)

@@ -98,7 +98,10 @@ def _summary(content: Json, *, wide: bool) -> str:
     if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
         ready += f" ({cluster['control_plane_wanted']} wanted)"
     if cluster["nodes_ready"] is not None:
-        ready += f", {cluster['nodes_ready']} node{'s' * (cluster['nodes_ready'] != 1)} ready"
+        # A machine knows that it is Ready before a server has counted it.
+        rows = sum((one["state"], one["k3s"]) == ("alive", "ready") for one in content["nodes"])
+        count = cluster["nodes_ready"] and max(cluster["nodes_ready"], rows)
+        ready += f", {count} node{'s' * (count != 1)} ready"
         gone = [one["k3s"] == "ready" for one in content["nodes"] if one["state"] == "failed"]
         if any(gone) and cluster["nodes_ready"] > len(content["nodes"]) - len(gone):
             ready += " (Kubernetes notices a loss after a minute)"
@@ -212,8 +215,9 @@ def _nodes(content: Json, *, wide: bool) -> str:
         mark += " *" if node["path"] == "self" else ""
         path = f"relay {node['relay']}" if node["relay"] else node["path"]
         rtt = None if node["rtt_ms"] is None else f"{node['rtt_ms']:.1f}ms"
-        state = gone_as if is_gone else _lasting(content, node["state"], node["since_ms"])
-        row = [f"{node['name']}{mark}", node["role"], state, path, rtt]
+        state = _lasting(content, node["state"], node["since_ms"])
+        state += "+" if node.get("since_before") and node["since_ms"] is not None else ""
+        row = [f"{node['name']}{mark}", node["role"], gone_as if is_gone else state, path, rtt]
         unheard = node["state"] == "suspect" and node["path"] is None
         gone = unheard or node["state"] in ("failed", "left")  # What it said may no longer be true.
         k3s = "not started" if node["k3s"] == "absent" else node["k3s"]

@@ -15,11 +15,13 @@ from functools import partial
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from meshd.cli import services
+from meshd.cli.client import Json
 from meshd.cli.options import KAIROS_MARK, duration, state_dir_option
-from meshd.cli.output import run_dir_option
-from meshd.cli.wait import ADDRESS_TAKEN, GOALS, wait_until
+from meshd.cli.output import cell, run_dir_option
+from meshd.cli.wait import ADDED, ADDRESS_TAKEN, GOALS, ready, wait_until
 from meshd.errors import MeshdError, NotPermitted, TimedOut
 
 INSTALL = (
@@ -42,6 +44,7 @@ class Shortfall:
 
     says: str
     make: Callable[[], object]
+    is_config: bool = False
 
 
 @click.command()
@@ -71,11 +74,17 @@ def up(
     """Make this machine part of its cluster, now and at every boot.
 
     It checks the machine and its cloud-config, puts in place what is missing, starts meshd, and
-    waits until the cluster is ready. It leaves existing files as they are.
+    waits until the cluster is ready. It leaves existing files as they are. A new worker does not
+    wait for a server that has died, unless you give --timeout.
     """
+    from meshd.k3s.state import in_formed_cluster
+
     services.require_root()
+    source = click.get_current_context().get_parameter_source("timeout_s")
+    names_timeout = source is not ParameterSource.DEFAULT
     with services.disk_errors():
         changes = tuple(_changes(config, k3s_from, state_dir))
+        is_new = not in_formed_cluster(state_dir) and any(one.is_config for one in changes)
         for change in changes:
             if not dry_run:
                 change.make()
@@ -84,12 +93,16 @@ def up(
         print("nothing to do: meshd is installed and runs")
     if not dry_run:
         # OpenRC does not wait until a daemon answers.
-        wait_until(GOALS["ready"], timeout_s, run_dir, unreachable_s=timeout_s)
-        print(_last_word(min(timeout_s, ADDRESS_S), run_dir))
+        steps = ADDED if is_new and not names_timeout else GOALS["ready"]
+        content = wait_until(steps, timeout_s, run_dir, unreachable_s=timeout_s)
+        print(_last_word(content, min(timeout_s, ADDRESS_S), run_dir))
 
 
-def _last_word(timeout_s: float, run_dir: Path) -> str:
+def _last_word(content: Json, timeout_s: float, run_dir: Path) -> str:
     """Wait for the virtual address, too: without it `meshd kubeconfig` names a single server."""
+    if ready(content) is not None:
+        said = "\n".join(cell(content["headline"][part]) for part in ("title", "detail"))
+        return f"joined: this machine is a worker, and needs nothing more\n{said}"
     try:
         wait_until((ADDRESS_TAKEN,), timeout_s, run_dir)
     except TimedOut:
@@ -156,7 +169,7 @@ def _configuration(
 
     is_new = not place.exists() or place.read_bytes() != content
     if is_new:
-        yield Shortfall(f"write {place}", write)
+        yield Shortfall(f"write {place}", write, is_config=True)
     is_agents = place.parent == KAIROS_FOLDER and KAIROS_AGENT.exists()
     if is_agents and (is_new or not handed_over.PLACE.exists()):
         yield Shortfall(

@@ -7,7 +7,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import click
@@ -22,6 +22,9 @@ from meshd.firewall import API_PORT
 from meshd.times import span
 
 POLL_INTERVAL_S = 0.5
+LASTS_S = 2.0
+"""A reason is told once it has lasted this long: machines that have just met know too little."""
+_SILENT_MAX_S = 10.0
 _LONGEST_PAUSE_S = 5.0
 _REST = 10.0
 """Times as long as the last answer took, so that asking costs a slow machine little."""
@@ -81,12 +84,17 @@ def connected(content: Json) -> str | None:
         return None
     if content["network"]["nodes_max"] == 1:
         return "this network has one machine: there is no other to join"
-    for item in content["health"]:
-        if item["code"] in ("MESH-3347", "MESH-3348"):  # It is locked out: no machine would help.
-            return f"{item['message']} [{item['code']}]"
+    if item := _locked_out(content):
+        return f"{item['message']} [{item['code']}]"
     why = content["node"]["waiting_for"] or "no other node of this network is connected"
     mesh = [item for item in content["health"] if item["code"].startswith("MESH-31")]
     return why + "".join(f"; {item['message']} [{item['code']}]" for item in mesh)
+
+
+def _locked_out(content: Json) -> Json | None:
+    """Return the error that says so, if no machine would let this one in."""
+    items = content.get("health", ())
+    return next((item for item in items if item["code"] in ("MESH-3347", "MESH-3348")), None)
 
 
 def met(content: Json) -> str | None:
@@ -161,13 +169,33 @@ def control_plane(content: Json) -> str | None:
     why = f"; not heard: {', '.join(lost)}" if lost else ""
     why += f"; k3s is not ready on {', '.join(late)}" if late else ""
     if lost and _own_k3s(content) is None:
-        why += ". This machine is ready, and needs nothing more"
+        why += ". This machine is ready, so you need not wait. But take no other server down"
     return f"{have} of {want} control-plane nodes are Ready{why}"
 
 
 def ready(content: Json) -> str | None:
     """The cluster is formed, and its control plane and this node are Ready in Kubernetes."""
     return formed(content) or control_plane(content) or _own_k3s(content)
+
+
+def ready_or_added(content: Json) -> str | None:
+    """As `ready`; or this is a Ready worker, and all that is missing are servers that died.
+
+    A server that was stopped, removed or wiped may be the first of several: that is waited for.
+    """
+    missing = [
+        one
+        for one in content["nodes"]
+        if one["role"] == "control-plane" and (one["state"], one["k3s"]) != ("alive", "ready")
+    ]
+    died = all(
+        one["state"] == "failed" and not (one.get("removed") or one.get("replaced_by"))
+        for one in missing
+    )
+    works = 2 * content["cluster"]["control_plane_ready"] > seats_in(content)
+    if missing and died and works and content["node"]["role"] == "worker":
+        return formed(content) or _own_k3s(content)
+    return ready(content)
 
 
 def _own_k3s(content: Json) -> str | None:
@@ -210,6 +238,8 @@ GOALS: dict[str, tuple[WaitStep, ...]] = {
     ),
 }
 
+ADDED = (*GOALS["ready"][:-1], replace(GOALS["ready"][-1], missing=ready_or_added))
+
 
 _MORE = {
     _MET.label: "`meshd explain join`",
@@ -229,14 +259,21 @@ class Progress:
     def __init__(self, started: float) -> None:
         self._started = started
         self._told = ""
+        self._told_at = started
+        self._newest = "", started  # A line, and since when it is true.
         self.done: dict[str, float] = {}  # Seconds after the start, by label.
 
-    def waits(self, label: str, why: str) -> None:
-        """Tell what is waited for, unless it was the last thing told."""
+    def waits(self, label: str, why: str, *, now: float) -> None:
+        """Tell what is waited for once that lasts, unless it was the last thing told."""
         line = f"waiting for {label}: {cell(why)}"
-        if line != self._told:
+        if line != self._newest[0]:
+            self._newest = line, now
+        is_due = now - self._newest[1] >= LASTS_S or now - self._told_at >= _SILENT_MAX_S
+        if line == self._told:
+            self._told_at = now
+        elif is_due:
             print(line, file=sys.stderr, flush=True)
-            self._told = line
+            self._told, self._told_at = line, now
 
     def passed(self, label: str) -> None:
         """Tell that a step is done, once, if anything was waited for before."""
@@ -278,8 +315,8 @@ def wait_until(
     run_dir: Path,
     *,
     unreachable_s: float = UNREACHABLE_S,
-) -> None:
-    """Wait until the last step is done, and tell on stderr what is waited for.
+) -> Json:
+    """Return the status in which the last step is done; tell on stderr what is waited for.
 
     Args:
         unreachable_s: how long no daemon may answer.
@@ -291,6 +328,7 @@ def wait_until(
     client = Client(run_dir)
     started = heard = time.monotonic()
     progress = Progress(started)
+    content: Json = {}
     while True:
         label, asked = "the daemon", time.monotonic()
         try:
@@ -304,11 +342,12 @@ def wait_until(
             progress.passed(label)
             label, why = _first_missing(steps, content, progress)
         if why is None:
-            return
+            return content
         if time.monotonic() - started >= timeout_s:
-            raise _timed_out(timeout_s, label, why, progress)
-        progress.waits(label, why)
-        rest_s = min(_REST * (time.monotonic() - asked), _LONGEST_PAUSE_S)
+            raise _timed_out(timeout_s, label, why, progress, _locked_out(content))
+        now = time.monotonic()
+        progress.waits(label, why, now=now)
+        rest_s = min(_REST * (now - asked), _LONGEST_PAUSE_S)
         time.sleep(max(POLL_INTERVAL_S, rest_s))
 
 
@@ -328,11 +367,14 @@ def _first_missing(
     return steps[reached].label, missing[reached]
 
 
-def _timed_out(timeout_s: float, label: str, why: str, progress: Progress) -> TimedOut:
+def _timed_out(
+    timeout_s: float, label: str, why: str, progress: Progress, locked_out: Json | None
+) -> TimedOut:
+    more = f"{_MORE.get(label, '`meshd status`')} says more; --timeout waits longer"
     passed = ", ".join(f"{done} after {span(at)}" for done, at in progress.done.items())
     return TimedOut(
         "MESH-7016",
         f"after {span(timeout_s)}, still waiting for {label}: {cell(why)}",
         cause=f"done before that: {passed}" if passed else None,
-        fix=f"{_MORE.get(label, '`meshd status`')} says more; --timeout waits longer",
+        fix=cell(locked_out["fix"]) if locked_out else more,
     )

@@ -189,6 +189,12 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
         )
     severity: Literal["error", "warning"] = "error" if spare < 0 else "warning"
     state = f"{left} of {len(servers)} servers left, {meaning}"
+    stopped = [one.name for one in awaited if states[one.node] == "left"]
+    is_served = any(one.node in servers and one.is_ready for one in directory.here())
+    if is_served and -len(stopped) <= spare < 0:  # No server is ready without a majority.
+        there, severity = " and ".join(stopped), "warning"
+        state = f"meshd is stopped on {there}, and the cluster still answers"
+        fix = f"run `meshd up` on {there}, and switch no server off"
     for former, now in back:
         yield _replaced(former, now, state, severity, is_removed=former in removed)
     if missed:

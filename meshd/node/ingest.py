@@ -127,6 +127,7 @@ class EntriesRead:
             state = self.directory.state_of(known, present)
             if known.since is None or known.since[0] != state:
                 known.since = state, now
+                known.was_alive |= state == "alive"
         return present
 
     def returned(self, present: frozenset[NodeId]) -> Iterator[Note]:

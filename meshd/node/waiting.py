@@ -236,9 +236,12 @@ def service_health(
         return ()
     heard = heard_servers(directory, standing.plan)
     if 2 * len(heard) > len(standing.plan.seats) and not any(one.endpoint for one in heard):
+        text = "the Kubernetes API answers on no server"
+        if caller := next((one for one in heard if one.k3s and one.k3s.calls), None):
+            text += f" while {caller.name} takes the cluster back to a snapshot"
+            return (Finding(code="MESH-6032", text=text, fix="wait until that is done"),)
         each = "; ".join(f"{one.name}: {_words(one)}" for one in heard[:NAMES_SHOWN])
-        text = f"the Kubernetes API answers on no server ({each})"
-        return (Finding(code="MESH-6032", text=text),)
+        return (Finding(code="MESH-6032", text=f"{text} ({each})"),)
     return see_vip(directory, standing, setting, observed).findings
 
 
@@ -347,15 +350,17 @@ def _look(directory: Directory, plan: ClusterPlan, observed: K3sObserved | None)
 
 
 def _cause(address: str, scene: _Scene, *, asked_here: bool) -> Finding | str:
-    """Return why the address does not answer, as a predicate; text if another finding says it."""
+    """Return why the address is silent, as a predicate; text if it is no finding of its own."""
     if 2 * len(scene.heard) <= scene.seats:
         there = f"{len(scene.heard)} of {scene.seats} servers here"
         return f"is out of reach: {there}"  # MESH-3305 names the missing ones.
     if not any(one.endpoint for one in scene.heard):
         return "does not answer: no server's API does"  # So does MESH-6032.
     if scene.carriers and scene.trouble != "foreign":
-        where = "here" if asked_here else _names(scene.silent)
-        return _cause_at(scene.holder or scene.carriers[0], where, address)
+        holder = scene.holder or scene.carriers[0]
+        if not (scene.trouble or scene.silent):  # The holder may have died a moment ago.
+            return f"does not answer just now; {holder.name} had it last"
+        return _cause_at(holder, "here" if asked_here else _names(scene.silent), address)
     if scene.trouble in ("refused", "foreign"):
         return Finding(
             code="MESH-6033",

@@ -16,7 +16,7 @@ Json = dict[str, Any]
 
 _NODE: Json = {
     **dict.fromkeys(("relay", "waiting_for", "hostname", "replaced_by")),
-    **dict.fromkeys(("removed", "was_server", "lan"), False),
+    **dict.fromkeys(("removed", "was_server", "lan", "since_before"), False),
     **dict.fromkeys(("software", "k3s_version")),
     "carries": 0,
     "may_vote": True,

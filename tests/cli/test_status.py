@@ -334,4 +334,17 @@ def test_it_counts_the_machines_that_have_used_the_token(meshd: Meshd, daemon: F
 def test_fewer_servers_than_wanted_do_not_look_complete(meshd: Meshd, daemon: FakeDaemon) -> None:
     counts = {"control_plane_ready": 2, "control_plane_seats": 2, "control_plane_wanted": 3}
     daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], **counts, "nodes_ready": 1}}
+    daemon.status["nodes"] = FORMED["nodes"][1:]
     assert "control plane 2/2 ready (3 wanted), 1 node ready" in line_of(meshd, "cluster")
+
+
+def test_a_time_that_may_be_longer_says_so(meshd: Meshd, daemon: FakeDaemon) -> None:
+    lost = {**FORMED["nodes"][0], "state": "failed", "since_before": True}
+    daemon.status = {**FORMED, "nodes": [lost, *FORMED["nodes"][1:]]}
+    assert "failed 5m00s+ " in line_of(meshd, "n2")
+
+
+def test_no_fewer_nodes_are_ready_than_the_table_shows(meshd: Meshd, daemon: FakeDaemon) -> None:
+    """A machine knows that it is Ready some seconds before a server has counted it."""
+    daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], "nodes_ready": 1}}
+    assert ", 2 nodes ready" in line_of(meshd, "cluster")

@@ -237,3 +237,45 @@ def test_a_virtual_address_that_stays_away_is_named_and_no_failure(
     ran = meshd("up", "--config", str(machine.given), "--timeout", "0")
     assert ran.code == 0
     assert ran.out.endswith("ready, except for the virtual address: `meshd status` says why\n")
+
+
+def beside_a_dead_server(**dead: object) -> dict:
+    server, own, _ = FORMED["nodes"]
+    return {
+        **FORMED,
+        "node": {**FORMED["node"], "role": "worker"},
+        "cluster": {**FORMED["cluster"], "control_plane_ready": 2},
+        "nodes": [server, server, {**server, "state": "failed", **dead}, {**own, "role": "worker"}],
+    }
+
+
+def test_a_new_worker_does_not_wait_for_a_dead_server(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon
+) -> None:
+    daemon.status = beside_a_dead_server()
+    ran = meshd("up", "--config", str(machine.given))
+    assert ran.code == 0
+    assert "joined: this machine is a worker, and needs nothing more\n" in ran.out
+    assert "ready:" not in ran.out, "that word lets people take the next server down"
+    assert ran.out.endswith(f"{FORMED['headline']['detail']}\n")
+
+
+@pytest.mark.parametrize(
+    ("is_new", "more", "dead"),
+    [
+        (False, [], {}),
+        (True, ["--timeout", "20m"], {}),
+        (True, [], {"replaced_by": "12D3KooWAAAA1111"}),
+        (True, [], {"removed": True}),
+        (True, [], {"state": "left"}),
+    ],
+)
+def test_it_stays_a_gate_when_people_renew_one_machine_after_the_other(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon, *, is_new: bool, more: list, dead: dict
+) -> None:
+    if not is_new:
+        assert meshd("up", "--config", str(machine.given)).code == 0
+    answers = [beside_a_dead_server(**dead), FORMED, FORMED]
+    daemon.status = lambda: answers.pop(0) if answers[1:] else answers[0]
+    ran = meshd("up", "--config", str(machine.given), *more)
+    assert ran.out.endswith("ready: `meshd status` shows the cluster\n")

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from meshd.cli.wait import Progress
 from meshd.node.health import LOCKED_OUT
 from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import FORMED, WAITING, FakeDaemon, Json
@@ -98,10 +99,11 @@ def test_without_a_connection_that_is_said(meshd: Meshd, daemon: FakeDaemon) -> 
 def test_a_machine_that_is_locked_out_is_not_told_to_wait_for_more(
     meshd: Meshd, daemon: FakeDaemon, code: str
 ) -> None:
-    item = {"code": code, "severity": "error", "message": "this token was replaced", "fix": ""}
+    item = {"code": code, "severity": "error", "message": "this token was replaced", "fix": "x"}
     daemon.status = {**WAITING, "health": [item]}
     ran = meshd("wait", "--for", "ready", "--timeout", "0s")
     assert f"another node: this token was replaced [{code}]\n" in ran.err
+    assert ran.err.endswith("  fix: x\n")
 
 
 def test_vip_asks_the_address_itself(
@@ -132,6 +134,7 @@ def test_it_goes_on_as_soon_as_it_is_so_and_says_each_reason_once(
     meshd: Meshd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("meshd.cli.wait.LASTS_S", 0.0)
     answers = iter([WAITING, WAITING, FORMED])
     daemon.status = lambda: next(answers)
     ran = meshd("wait", "--for", "formed")
@@ -240,4 +243,13 @@ def test_a_ready_machine_says_so_while_it_waits_for_a_lost_server(
     }
     ran = meshd("wait", "--for", "ready", "--timeout", "0")
     assert ran.code == 5, "whoever upgrades one machine after the other must not go on"
-    assert "not heard: n2. This machine is ready, and needs nothing more" in ran.err
+    assert "not heard: n2. This machine is ready, so you need not wait" in ran.err
+
+
+def test_a_reason_is_told_once_it_lasts_or_when_nothing_was_told_for_long(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    progress = Progress(0.0)
+    for now, why in enumerate(["a", "b", "b", "b", "b", *"cdefghijkl"]):
+        progress.waits("it", why, now=float(now))
+    assert capsys.readouterr().err == "waiting for it: b\nwaiting for it: l\n"

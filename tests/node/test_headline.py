@@ -7,8 +7,9 @@ import pytest
 
 from meshd.explain import Given, explain
 from meshd.headline import headline_of, spoken
+from meshd.node.health import health_items
 from meshd.schema import LinkState
-from meshd.status import Headline, PeerStatus, Status
+from meshd.status import Headline, PeerStatus, RepairStatus, Status
 from roles import Finding
 from simulations.model.world import World
 from tests.node.test_status import node_in, seats, status_in, world_after
@@ -236,7 +237,7 @@ def test_a_stopped_meshd_counts_for_a_majority_only_on_a_server() -> None:
     (me, off, quiet), (worker, _) = seats(world)
     status = status_in(world, me)
     b, c, w = (world.machines[one].facts.name for one in (off, quiet, worker))
-    works = "The cluster works, with 1 of 3 servers. It cannot lose another server. "
+    works = "The cluster works. It cannot lose another server. "
     works += f"k3s on {c} is not seen."
     found = told(changed(status, {b: "failed", c: "left"}))
     assert found == ("bad", f"{b} is off, or cut off.", works)
@@ -313,3 +314,75 @@ def test_a_machine_does_not_send_its_reader_to_itself() -> None:
 
     assert cure(worker).endswith("`meshd status` there says why.")
     assert cure(server).endswith('The line "waiting" says why.')
+
+
+def with_servers(status: Status, *each: dict) -> Status:
+    """Return the status with its servers changed, in the order of their names."""
+    changes = iter(each)
+    nodes = tuple(
+        msgspec.structs.replace(one, **next(changes)) if one.role == "control-plane" else one
+        for one in status.nodes
+    )
+    return msgspec.structs.replace(status, nodes=nodes)
+
+
+def test_servers_that_start_together_need_nobody_for_two_minutes() -> None:
+    """So they do after a power cut, and after a roll-back."""
+    world = world_after(120.0)
+    status = status_in(world, seats(world)[1][0])
+
+    def starting(since_s: int) -> dict:
+        return {"k3s": "starting", "k3s_since_ms": status.at_ms - since_s * 1000}
+
+    tone, title, detail = told(with_servers(status, *[starting(30)] * 3))
+    assert (tone, title.startswith("k3s is starting on ")) == ("wait", True)
+    assert detail == "Nothing can be changed until enough servers are ready."
+    tone, title, _ = told(with_servers(status, *[starting(130)] * 3))
+    assert (tone, title.startswith("The cluster is stalled")) == ("bad", True)
+    # After a roll-back etcd has one member, so one server that is ready takes writes.
+    for since_s, tone in ((30, "wait"), (130, "bad")):
+        said = told(with_servers(status, {}, starting(since_s), starting(since_s)))
+        assert said[0] == tone
+        assert "stalled" not in said[1]
+        assert said[2].startswith("The cluster answers, but cannot lose a server.")
+
+
+def test_a_stopped_meshd_beside_a_dead_server_is_no_lost_majority() -> None:
+    world = world_after.__wrapped__(120.0)
+    (dead, stopped, left), _ = seats(world)
+    down(world, dead)
+    node = node_in(world, left)
+    known = node.directory[world.machines[stopped].node]
+    known.connected, known.link = False, "left"
+    servers = [world.machines[one].node for one in (dead, stopped, left)]
+    found = health_items(node.directory, state=node.genesis.state, vip=node.vip, servers=servers)
+    (item,) = (one for one in found if one.code == "MESH-3305")
+    assert item.severity == "warning"
+    assert "no majority" not in item.text
+    assert f"`meshd up` on {known.name}" in item.fix
+    assert told(status_in(world, left))[2].startswith("The cluster works. It cannot lose another")
+
+
+def test_the_place_of_a_server_that_was_just_lost_is_promised_before_the_count_begins() -> None:
+    world = world_after.__wrapped__(120.0)
+    (lost, left, _), _ = seats(world)
+    down(world, lost)
+    status = status_in(world, left)
+    before = msgspec.structs.replace(status, repair=None)
+    assert told(before)[2].endswith(" If it stays away, a worker takes its place.")
+    counted = RepairStatus(by="n", doing=None, waiting_for="it", then="n takes it", until_ms=1)
+    assert "stays away" not in told(msgspec.structs.replace(status, repair=counted))[2]
+
+
+def test_a_machine_that_was_never_heard_here_has_been_off_for_longer_than_is_known() -> None:
+    world = world_after.__wrapped__(120.0)
+    _, (lost, back) = seats(world)
+
+    def row(seen_from: int) -> PeerStatus:
+        return next(one for one in status_in(world, seen_from).nodes if one.state == "failed")
+
+    down(world, lost)
+    assert not row(back).since_before
+    world.crash(world.machines[back], power_cut=True, down_s=1.0)
+    world.timeline.run_until(world.timeline.now + 60.0)
+    assert row(back).since_before

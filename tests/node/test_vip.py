@@ -204,3 +204,17 @@ def test_after_a_move_to_another_subnet_nobody_is_sent_to_the_firewall() -> None
         assert item.code == "MESH-6035"
         assert "set kubevip.eip to a free address" in str(item.fix)
         assert "6443 through" not in str(item.fix)
+
+
+def test_a_holder_that_has_just_fallen_silent_is_not_said_to_answer() -> None:
+    everybody = Scene(lease=N1, here=(1,)).directory()
+    just_now = msgspec.structs.replace(FINE, vip_answers=False, vip_trouble="")
+    found = see_vip(everybody, FORMED, None, just_now)
+    assert found.problem == "does not answer just now; n1 had it last"
+
+
+def test_a_roll_back_is_the_whole_reason_why_no_api_answers() -> None:
+    everybody = Scene(mute=(0, 1, 2)).directory()
+    everybody[IDS[1]].k3s = msgspec.structs.replace(record("waiting"), calls="n/1")
+    (item,) = service_health(everybody, FORMED, None, FINE)
+    assert item.text.endswith("on no server while n1 takes the cluster back to a snapshot")

@@ -223,7 +223,7 @@ def test_a_refusal_names_its_reason() -> None:
         ({"wish": "worker"}, "its role is set to worker"),
         (
             {"apart": frozenset(one.node for one in four()[:2])},
-            "it reaches n1, n2 only through relays",
+            "it has no direct link to n1, n2",
         ),
         ({"memory_mib": 1842}, "1842 MiB of memory, a server needs 1843"),
         ({"may_vote": False}, "its token does not allow it to vote"),
@@ -247,7 +247,7 @@ def test_too_few_servers_are_counted_and_the_refused_are_named() -> None:
     one, two, three, _ = four()
     plan = elected(part([one, two, three], (1, 3)))
     assert isinstance(plan, Wait)
-    assert plan.text == ("2 of 3 servers found (n1, n2); n3: it reaches n1 only through relays")
+    assert plan.text == ("2 of 3 servers found (n1, n2); n3: it has no direct link to n1")
 
 
 def part(candidates: list[Candidate], *pairs: tuple[int, int]) -> list[Candidate]:
@@ -324,7 +324,7 @@ def test_a_server_that_stands_alone_gets_no_others_behind_relays() -> None:
     assert plan.initialiser == here[0].node
     found = rank_spares(plan, chosen)
     assert [one.name for one in found.eligible] == ["n5"]
-    assert {*found.refused.values()} == {"it reaches n1 only through relays"}
+    assert {*found.refused.values()} == {"it has no direct link to n1"}
 
 
 def test_who_says_that_the_node_of_another_machine_is_his_gets_no_seat() -> None:

@@ -93,7 +93,7 @@ def test_a_machine_is_told_that_its_site_decided() -> None:
 
 
 def test_with_a_virtual_address_no_seat_leaves_its_lan() -> None:
-    why = f"it is not on the LAN of n2, n3, where the virtual address {VIP} is"
+    why = f"it is not seen on the LAN of n2, n3, where the virtual address {VIP} is"
     assert planned(at("abb"), VIP) == Wait(f"2 of 3 servers found (n2, n3); n1: {why}")
     machines = at("abbbb", spread=True)
     plan = planned(machines, VIP)
