@@ -7,7 +7,7 @@ import socket
 import sys
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 
 import click
@@ -238,7 +238,7 @@ GOALS: dict[str, tuple[WaitStep, ...]] = {
     ),
 }
 
-ADDED = (*GOALS["ready"][:-1], replace(GOALS["ready"][-1], missing=ready_or_added))
+ADDED = (*GOALS["formed"], WaitStep(label="the cluster with this machine", missing=ready_or_added))
 
 
 _MORE = {

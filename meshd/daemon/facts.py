@@ -168,15 +168,19 @@ async def _wait_for_news(
     """Return the mesh's new addresses, or None once there is other news in the network.
 
     That is a node with a hardware number of this machine, or the newest secret for one that came
-    with limits; and anything at all while it is in doubt which address is its own.
+    with limits; a plan, which may end what blocks it; and anything at all while it is in doubt
+    which address is its own.
     """
     in_doubt = source.address.doubt() is not None or source.overlay.is_early
     known, is_guest = _known_to(node), limits_in(told.ticket) is not None
+    awaits_plan = told.blocked is not None and node.standing.plan is None
     if node.standing.formed and not (in_doubt or is_guest):
         return await mesh.addresses_changed()
     while acquainted(node.directory, told) == told and (not in_doubt or _known_to(node) == known):
         if is_guest and not source.keyring.is_guest:
             return None  # It has a ticket like others.
+        if awaits_plan and node.standing.plan is not None:
+            return None
         with trio.move_on_after(NEWS_INTERVAL_S * (1 if node.standing.plan is None else stretch())):
             return await mesh.addresses_changed()
     return None

@@ -195,3 +195,20 @@ async def test_a_machine_says_soon_that_it_knows_others_with_its_hardware_number
         known.connected = False
         await trio.sleep(2 * facts.FACTS_INTERVAL_S)  # It stays true.
         assert found.told.statistics().current_buffer_used == 0
+
+
+async def test_what_blocked_a_machine_is_looked_at_again_as_soon_as_there_is_a_plan(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A newcomer finds the virtual address taken, by the cluster that it is about to join."""
+    async with site(tmp_path) as found:
+        event = await found.told.receive()
+        told = structs.replace(event.facts, blocked="the virtual address is taken")
+        mesh = RecordingMesh(found.bench.store)
+        with trio.fail_after(facts.FACTS_INTERVAL_S):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(facts._wait_for_news, found.source, mesh, found.node, told)
+                await trio.sleep(1.0)
+                assert nursery.child_tasks
+                found.node.handle(event, moment())
+                assert found.node.standing.plan is not None
