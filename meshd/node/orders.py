@@ -37,7 +37,7 @@ def members_to_remove(directory: Directory, plan: ClusterPlan) -> tuple[str, ...
         return ()
     if not all(one.k3s_in(plan) and one.is_ready for one in others):
         return ()
-    if any(one.is_gone for one in others[1:]):
+    if any(one.node not in directory.present() for one in others):
         return ()
     names = {seat.node: seat.node_name for seat in plan.seats}
     return tuple(names[known.node] for known in lost)
@@ -283,7 +283,7 @@ def _retire(directory: Directory, standing: Standing, wish: RoleWish) -> Retire 
     serving = any(
         _serves(directory[seat.node], plan, standing) and seat.node != directory.me
         for seat in plan.seats
-        if not directory[seat.node].is_gone
+        if seat.node in directory.present()
     )
     seat = plan.seat_of(directory.me)
     return Retire(

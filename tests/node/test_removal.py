@@ -57,3 +57,9 @@ def test_only_servers_of_a_formed_cluster_are_told_to_remove() -> None:
         standing = Standing(plan=PLAN, started=True, formed=formed)
         order = order_for(network(me), wish="auto", standing=standing, sealed=tokens)
         assert order.remove == expected
+
+
+def test_a_server_that_was_not_heard_since_this_one_started_is_not_counted_on() -> None:
+    found = network(1)
+    found[people.IDS[2]].connected, found[people.IDS[2]].link = False, None
+    assert members_to_remove(found, PLAN) == ()

@@ -396,3 +396,14 @@ def test_two_changes_at_once_are_an_alarm_and_change_nothing() -> None:
     assert standing.plan == PLAN
     items = reset_health(people.directory(2, 3), standing)
     assert [item.code for item in items] == ["MESH-4039"]
+
+
+def test_no_database_is_set_aside_on_the_word_of_a_survivor_that_is_not_heard() -> None:
+    """After a power cut its record is on this disk, and it may never come back."""
+    standing = after(0, done(2))
+    found = network(0)
+    survivor = found[people.IDS[2]]
+    survivor.link, survivor.k3s = None, serving(2, standing)
+    order = order_for(found, wish="auto", standing=standing, sealed=TOKENS)
+    assert order.retire is not None
+    assert not order.retire.now
