@@ -157,3 +157,11 @@ def test_k3s_says_when_a_part_of_it_works() -> None:
     for line in told:
         assert tells_of_progress(["noise", line])
     assert not tells_of_progress(['time="T" level=info msg="Running kube-apiserver --x"'])
+
+
+def test_the_agents_own_balancer_is_not_named_as_a_server() -> None:
+    line = (
+        'level=error msg="Failed to validate connection to cluster at https://10.0.0.11:6443: '
+        'failed to get CA certs: Get \\"https://127.0.0.1:6444/cacerts\\": EOF"'
+    )
+    assert complaint_in([line]).text == "k3s here reaches no server"
