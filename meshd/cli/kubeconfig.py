@@ -9,6 +9,7 @@ from __future__ import annotations
 import base64
 import os
 import shlex
+import shutil
 import subprocess
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
@@ -342,8 +343,15 @@ def _merge(
     current = kubefile.current_context(new)
     _tell(path, access, kept)
     other = "" if current == access.name else f" --context {access.name}"
-    option = "" if path == _own_file(os.environ) else f" --kubeconfig {path}"
-    _hint(f"next: kubectl{option}{other} get nodes")
+    is_read = path == _own_file(os.environ) and not _reads_k3s_file(os.environ)
+    _hint(f"next: kubectl{'' if is_read else f' --kubeconfig {path}'}{other} get nodes")
+
+
+def _reads_k3s_file(environment: Mapping[str, str]) -> bool:
+    """Whether kubectl is k3s' own, which prefers k3s' file to ~/.kube/config (pkg/kubectl)."""
+    kubectl = shutil.which("kubectl", path=environment.get("PATH"))
+    is_k3s = kubectl is not None and Path(kubectl).resolve().name == "k3s"
+    return is_k3s and not environment.get("KUBECONFIG")
 
 
 def _write(path: Path, access: kubefile.Access, others: list[str], *, force: bool) -> None:

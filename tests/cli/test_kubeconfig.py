@@ -416,3 +416,19 @@ def test_options_that_do_not_go_together_are_refused(
     assert ran.code == 2
     assert "error[MESH-7055]" in ran.err
     assert server.requests == []
+
+
+def test_k3s_own_kubectl_is_told_which_file_to_read(
+    meshd: Meshd, server: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """On a server it reads k3s' file, where the new context is not (k3s, pkg/kubectl/main.go)."""
+    (tmp_path / "k3s").touch(mode=0o755)
+    (tmp_path / "kubectl").symlink_to("k3s")
+    monkeypatch.delenv("KUBECONFIG", raising=False)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("PATH", str(tmp_path))
+    path = tmp_path / ".kube" / "config"
+    ran = meshd("kubeconfig", "--merge")
+    assert ran.err.endswith(f"next: kubectl --kubeconfig {path} get nodes\n")
+    monkeypatch.setenv("KUBECONFIG", str(path))
+    assert meshd("kubeconfig", "--merge").err.endswith("next: kubectl get nodes\n")
