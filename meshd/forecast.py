@@ -270,7 +270,10 @@ def _losses(
     if vip.holder in lost:
         what = f"moves from {vip.holder} to {left}" if works else "answers nowhere"
         yield ForecastLine(subject="address", text=f"{vip.address} {what}")
-    if seats and works:
+    is_counted = status.repair is not None and status.repair.then is not None
+    if seats and works and is_counted and all(one.state == "failed" for one in lost.values()):
+        yield from _repairs(node, status, spares)
+    elif seats and works:
         yield _succession(node, status, seats, spares, lose=supposed.lose)
     if any(one.k3s == "ready" for one in lost.values()):
         names = ", ".join(lost)

@@ -19,6 +19,9 @@ from roles.ranking import failures_tolerated
 SETTLES_S = 10.0
 """After the loss of a server the others answered nothing for 2 to 6 s (measured)."""
 
+SWITCHES_S = 60.0
+"""For a worker to find another server. A real k3s took between 10 and 24 s (seen once)."""
+
 STARTS_S = 120.0
 """After a roll-back all servers were ready within 72 s (measured with a real k3s)."""
 
@@ -212,21 +215,33 @@ def _wrong(
     """
     seats = status.cluster.control_plane_seats or len(servers)
     if lost:
-        is_replaced = status.cluster.spares and 2 * len(_serving(status)) > seats
+        has_spare = status.cluster.spares or any(_may_be_spare(status, one) for one in heard)
+        is_replaced = has_spare and 2 * len(_serving(status)) > seats
         say = _bad if any(one in servers for one in lost) and not is_replaced else _wait
         yield say(_off(status, lost), "")
     if (error := _first_error(status)) is not None:
         yield _bad(error, "")
     unheard = [one for one in heard if one.state == "suspect" and one.path is None]
     if unheard:
+        is_new = all(one.since_before for one in unheard)
         title = f"{_names(unheard)} {_are(unheard)} not heard yet."
-        yield _wait(title, _SOON_CLEAR)
+        yield _wait(title if is_new else _silent(unheard), _SOON_CLEAR)
     late = [one for one in heard if one.role not in ("none", None) and one.k3s != "ready"]
     if late:
         say = _bad if any(one.k3s == "failed" for one in late) else _wait
         yield say(f"k3s is not ready on {_names(late)}.", "")
     if stopped:
         yield _wait(f"meshd is stopped on {_names(stopped)}.", "")
+
+
+def _may_be_spare(status: Status, one: PeerStatus) -> bool:
+    """Whether a worker is not ready only because the server that it asked has just died."""
+    is_fresh = abs(status.at_ms - (one.k3s_since_ms or 0)) < SWITCHES_S * 1000
+    return one.role == "worker" and one.may_vote and one.k3s == "unready" and is_fresh
+
+
+def _silent(nodes: Sequence[PeerStatus]) -> str:
+    return f"{_names(nodes)} {'does' if len(nodes) == 1 else 'do'} not answer."
 
 
 def _off(status: Status, lost: Sequence[PeerStatus]) -> str:
@@ -287,8 +302,7 @@ def _stuck(
     if left >= needed:
         return _not_ready(status, [one for one in missing if one not in gone], age_s)
     if age_s < SETTLES_S:
-        title = f"{_names(missing)} {'does' if len(missing) == 1 else 'do'} not answer."
-        return _wait(title, _SOON_CLEAR)
+        return _wait(_silent(missing), _SOON_CLEAR)
     stopped = [one for one in gone if one.state == "left" and not one.removed]
     if left == 0 and len(stopped) >= needed:  # Else a server would know whether their k3s runs.
         stalled = "If k3s was stopped there, too, the cluster is stalled. `meshd up` starts both."

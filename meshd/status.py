@@ -46,11 +46,14 @@ from meshd.schema import (
 )
 from meshd.times import soon
 from roles import Finding, GenesisPhase, RoleWish, is_willing, read_record
+from roles.repair import to_answer
 from roles.seats import read_seats
 
 Role = Literal["control-plane", "worker", "none"]
 
 API_VERSION = "meshd/v1"
+
+_NEWS_MS = 30_000
 
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -270,7 +273,7 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
         ),
         health=tuple(structs.replace(one, fix=remedy(one)) for one in node.health),
         at_ms=now.wall_ms,
-        repair=repair_of(node),
+        repair=_as_of_now(repair_of(node), node, now),
     )
 
 
@@ -355,6 +358,18 @@ def repair_of(node: Node) -> RepairStatus | None:
         then=outlook.then or None,
         until_ms=outlook.until_ms or None,
     )
+
+
+def _as_of_now(repair: RepairStatus | None, node: Node, now: Moment) -> RepairStatus | None:
+    """Leave out the wait for a server that has just said that it is ready: it is about to end."""
+    if repair is None or repair.waiting_for is None:
+        return repair
+    over = [
+        to_answer(one.name)
+        for one in node.directory.here()
+        if one.k3s and one.is_ready and abs(now.wall_ms - one.k3s.since_ms) < _NEWS_MS
+    ]
+    return structs.replace(repair, waiting_for=None) if repair.waiting_for in over else repair
 
 
 def _spares(node: Node) -> tuple[str, ...]:

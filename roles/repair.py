@@ -192,7 +192,12 @@ def _unwell(view: RepairView, now: Instant) -> Iterator[Wait]:
         yield Wait(f"k3s on {seat.node_name} to work, or a machine that can take its place")
     for seat in view.seats:
         if seat.node not in view.working:  # It is not called silent before Kubernetes agrees.
-            yield Wait(f"k3s on {seat.node_name} to answer")
+            yield Wait(to_answer(seat.node_name))
+
+
+def to_answer(name: str) -> str:
+    """Return the wait for a server that does not work, and is not called silent yet."""
+    return f"k3s on {name} to answer"
 
 
 def _return_of(view: RepairView, seat: Seat) -> Wait:

@@ -98,13 +98,8 @@ def _summary(content: Json, *, wide: bool) -> str:
     if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
         ready += f" ({cluster['control_plane_wanted']} wanted)"
     if cluster["nodes_ready"] is not None:
-        # A machine knows that it is Ready before a server has counted it.
-        rows = sum((one["state"], one["k3s"]) == ("alive", "ready") for one in content["nodes"])
-        count = cluster["nodes_ready"] and max(cluster["nodes_ready"], rows)
+        count = cluster["nodes_ready"] and _ready(cluster["nodes_ready"], content["nodes"])
         ready += f", {count} node{'s' * (count != 1)} ready"
-        gone = [one["k3s"] == "ready" for one in content["nodes"] if one["state"] == "failed"]
-        if any(gone) and cluster["nodes_ready"] > len(content["nodes"]) - len(gone):
-            ready += " (Kubernetes notices a loss after a minute)"
     nowhere = "no server answers" if content["genesis"]["phase"] == "formed" else "not there yet"
     endpoint = cell(cluster["endpoint"]) if cluster["endpoint"] else nowhere
     k3s = f"   {cell(cluster['k3s_version'])}" if cluster.get("k3s_version") else ""
@@ -123,6 +118,17 @@ def _summary(content: Json, *, wide: bool) -> str:
     rejected = f", {ledger['rejected']} from others refused" if ledger["rejected"] else ""
     lines.append(("ledger", f"{ledger['entries']} entries{rejected}"))
     return "\n".join(f"{name:<9}{text}" for name, text in lines)
+
+
+def _ready(counted: int, nodes: list[Json]) -> int:
+    """Return how many nodes are ready, where the machines know better than a server's count.
+
+    One knows that it is Ready before it is counted, and Kubernetes misses a dead one a minute late.
+    """
+    lost = [one for one in nodes if (one["state"], one["k3s"]) == ("failed", "ready")]
+    most = len(nodes) - len(lost) if lost else counted
+    least = sum((one["state"], one["k3s"]) == ("alive", "ready") for one in nodes)
+    return max(least, min(counted, most))
 
 
 def _versions(content: Json) -> list[str]:

@@ -151,7 +151,7 @@ def test_nodes_that_kubernetes_still_counts_are_not_passed_off_as_there(
 ) -> None:
     lost = {**FORMED["nodes"][0], "state": "failed", "path": None}
     daemon.status = {**FORMED, "nodes": [lost, *FORMED["nodes"][1:]]}
-    assert "4 nodes ready (Kubernetes notices a loss after a minute)" in meshd("status").out
+    assert ", 2 nodes ready   k3s" in meshd("status").out
 
 
 def test_a_steady_node_whose_users_are_not_served_is_not_shown_as_steady(

@@ -6,9 +6,10 @@ import msgspec
 import pytest
 
 from meshd.explain import Given, explain
+from meshd.forecast import Supposed, forecast
 from meshd.headline import headline_of, spoken
 from meshd.node.health import health_items
-from meshd.schema import LinkState
+from meshd.schema import LinkState, Outlook
 from meshd.status import Headline, PeerStatus, RepairStatus, Status
 from roles import Finding
 from simulations.model.world import World
@@ -386,3 +387,59 @@ def test_a_machine_that_was_never_heard_here_has_been_off_for_longer_than_is_kno
     world.crash(world.machines[back], power_cut=True, down_s=1.0)
     world.timeline.run_until(world.timeline.now + 60.0)
     assert row(back).since_before
+
+
+def test_a_machine_that_was_heard_until_now_is_not_called_not_heard_yet() -> None:
+    status = status_in(world_after(120.0), 0)
+    other = next(one for one in status.nodes if one.id != status.node.id)
+    nodes = [
+        msgspec.structs.replace(one, state="suspect", path=None) if one is other else one
+        for one in status.nodes
+    ]
+    title = told(msgspec.structs.replace(status, nodes=tuple(nodes)))[1]
+    assert title == f"{other.name} does not answer."
+
+
+@pytest.mark.parametrize(("since_s", "tone"), [(10, "wait"), (70, "bad")])
+def test_a_spare_that_looks_for_another_server_is_still_counted_on(since_s: int, tone: str) -> None:
+    """With a real k3s a worker was unready for over 10 s after the death of its server."""
+    world = world_after.__wrapped__(120.0)
+    (lost, left, _), _ = seats(world)
+    down(world, lost)
+    status = status_in(world, left)
+    late = {"k3s": "unready", "k3s_since_ms": status.at_ms - since_s * 1000}
+    nodes = [
+        msgspec.structs.replace(one, **late) if one.role == "worker" else one
+        for one in status.nodes
+    ]
+    cluster = msgspec.structs.replace(status.cluster, spares=())
+    assert told(msgspec.structs.replace(status, nodes=tuple(nodes), cluster=cluster))[0] == tone
+
+
+def test_no_server_is_waited_for_that_has_said_since_that_it_is_ready() -> None:
+    world = world_after.__wrapped__(120.0)
+    (carer, late, _), (worker, _) = seats(world)
+    directory = node_in(world, worker).directory
+    known = directory[world.machines[late].node]
+    waits = f"k3s on {known.name} to answer"
+    directory[world.machines[carer].node].outlook = Outlook(turn=10**6, waits=waits)
+    assert status_in(world, worker).repair.waiting_for == waits, "a lasting dispute is shown"
+    known.k3s = msgspec.structs.replace(known.k3s, since_ms=status_in(world, worker).at_ms)
+    assert status_in(world, worker).repair.waiting_for is None
+    known.k3s = msgspec.structs.replace(known.k3s, state="starting")
+    assert status_in(world, worker).repair.waiting_for == waits
+
+
+def test_the_plan_for_a_server_that_is_lost_already_has_the_time_that_is_left() -> None:
+    world = world_after.__wrapped__(120.0)
+    (lost, left, _), _ = seats(world)
+    down(world, lost)
+    status, gone = status_in(world, left), world.machines[lost].node
+    until_ms = status.at_ms + 240_000
+    repair = RepairStatus(
+        by="n", doing=None, waiting_for="it", then="w takes it", until_ms=until_ms
+    )
+    status = msgspec.structs.replace(status, repair=repair)
+    found = forecast(node_in(world, left), status, Supposed(lose=frozenset({gone})))
+    (text,) = (one.text for one in found.changes if one.subject == "seats")
+    assert text.endswith("w takes it in 4 minutes")
