@@ -69,9 +69,12 @@ def judge(runs: str, programs: Programs, paths: K3sPaths, order: ClusterOrder) -
     """
     offered = programs.offered
     old, new = minor_of(runs), minor_of(offered)
+    names = name_of(offered), name_of(runs)
+    if old is not None and new is None and offered:
+        fix = f"install {names[1]} again, or a later release; `k3s --version` must name it"
+        return _left(programs, names, "that is no version which meshd can compare", fix)
     if old is None or new is None or numbers_of(runs) == numbers_of(offered):
         return Offer()
-    names = name_of(offered), name_of(runs)
     limit = minor_of(order.servers_version) if order.seat == "worker" else None
     if may_follow(runs, offered) if limit is None else new <= limit:
         if refuses(offered, paths):

@@ -54,5 +54,6 @@ async def _ask(program: Path) -> str:
             _LOG.warning("k3s_version_unknown", program=str(program), error=str(error))
         else:
             first = done.stdout.decode(errors="replace").partition("\n")[0]
-            return first.removeprefix("k3s version ").strip()
+            # It begins with the name of the file, whatever that is (k3s, pkg/cli/cmds/root.go).
+            return (first.partition(" version ")[2] or first).strip()
     return ""

@@ -12,6 +12,7 @@ from meshd.k3s import cgroups, environment
 from meshd.k3s.launch import Launch
 from meshd.k3s.next_start import asks_strangers, changed, gives_way, judge, lies_there, sources
 from meshd.k3s.program import Programs
+from meshd.k3s.versions import Versions
 from tests.k3s.bench import N1, initialiser, k3s_paths, server, worker
 from tests.k3s.laying import formed, lay
 from tests.k3s.supervised import Bench, until
@@ -222,3 +223,25 @@ def test_pods_that_ask_strangers_are_noticed_once_there_are_name_servers(tmp_pat
     assert asks_strangers(paths, [tmp_path / "none", own])
     put(tmp_path, name, told.format("/etc/resolv.conf"))
     assert not asks_strangers(paths, [own])
+
+
+@pytest.mark.parametrize("name", ["k3s", "k3s-arm64", "k3s-1.34.2", "k3s (1)"])
+async def test_the_version_is_read_whatever_the_file_of_k3s_is_called(
+    tmp_path: Path, name: str
+) -> None:
+    """K3s begins that line with the name of its file (k3s, pkg/cli/cmds/root.go)."""
+    program = tmp_path / "k3s"
+    program.write_text(
+        f"#!/bin/sh\necho '{name} version v1.34.2+k3s1 (abc)'; echo go version go1\n"
+    )
+    program.chmod(0o755)
+    assert await Versions().of(program) == "v1.34.2+k3s1 (abc)"
+
+
+def test_an_installed_program_that_names_no_version_is_not_passed_over_in_silence(
+    tmp_path: Path,
+) -> None:
+    offer = judge(RUNS, programs(tmp_path, "dev (HEAD)", kept=True), k3s_paths(tmp_path), ORDER)
+    assert offer.why == ""
+    assert offer.finding.code == "MESH-5037"
+    assert "k3s dev is installed" in offer.finding.text
