@@ -225,7 +225,7 @@ def _repairs(node: Node, status: Status, spares: Ranking) -> Iterator[ForecastLi
     if repair is not None and (repair.doing or repair.waiting_for):
         text = f"{repair.by} looks after the servers: {repair.text(status.at_ms)}"
         yield ForecastLine(subject="seats", text=text)
-    elif missed:  # Just now: none of the others has noticed.
+    if missed and not (repair is not None and (repair.doing or repair.then)):  # No count runs yet.
         yield _succession(node, status, missed, spares, lose=())
 
 

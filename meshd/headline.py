@@ -168,10 +168,13 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     can = f"can lose {_count(spare, 'more server' if len(serving) < seats else 'server')}"
     room = can if spare else "cannot lose another server"
     if wrong:
-        seen = f", with {len(serving)} of {seats} servers" if 2 * len(serving) > seats else ""
-        works = f"The cluster works{seen}. It {room}."
-        works += f" k3s on {_names(stopped)} is not seen." if stopped else ""
-        works += _promise(status, [one for one in lost if one in servers]) if seen else ""
+        unseen = f" k3s on {_names(stopped)} is not seen" if stopped else ""
+        if any(one in servers for one in stopped):
+            works = f"The cluster works.{unseen}; without it, the cluster {room}."
+        else:
+            works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
+            works += f"{unseen}." if unseen else ""
+            works += _promise(status, [one for one in lost if one in servers])
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
@@ -322,7 +325,7 @@ def _not_ready(status: Status, late: Sequence[PeerStatus], age_s: float) -> Head
     starts = all(one.k3s in ("absent", "waiting", "starting") for one in late)
     if starts and age_s < STARTS_S and not lacks_databases:
         until = "Nothing can be changed until enough servers are ready."
-        return _wait(f"k3s is starting on {names}.", answers if _serving(status) else until)
+        return _wait(f"k3s is not ready yet on {names}.", answers if _serving(status) else until)
     if age_s < SETTLES_S:
         settles = "The servers settle that among themselves within seconds."
         return _wait(f"k3s does not answer on {names}.", settles)

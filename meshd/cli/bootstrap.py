@@ -109,7 +109,7 @@ def exclude(nodes: tuple[str, ...], run_dir: Path, *, yes: bool, **wishes: bool)
     "snapshot",
     metavar="FILE",
     type=click.Path(path_type=Path),
-    help="Take the database from a k3s etcd snapshot on this machine.",
+    help="Take the database from a k3s etcd snapshot on this machine: its name or its path.",
 )
 @click.option(
     "--roll-back",
@@ -143,11 +143,13 @@ def reset(
         "confirm_dead": list(dead),
         "by": os.environ.get("SUDO_USER") or os.environ.get("LOGNAME") or "root",
         "readdress": readdress,
-        "snapshot": None if snapshot is None else str(snapshot.absolute()),
+        "snapshot": None if snapshot is None else str(_found(snapshot)),
     } | ({"roll_back": True} if roll_back else {})
     # A snapshot is read whole before anything is done.
     timeout_s = None if snapshot is None else _READING_S
     shown = client.post(_PATH, wanted, timeout_s=timeout_s)
+    what = "roll-back to a snapshot" if roll_back else "reset of etcd's membership"
+    click.echo(f"{what} on {shown['node']}, cluster {shown['cluster_id']}:")
     _show(shown, snapshot)
     if roll_back:
         click.echo(_ROLLS_BACK.format(span(shown["database_written_s_ago"])))
@@ -163,10 +165,18 @@ def reset(
     _follow(client)
 
 
+def _found(snapshot: Path) -> Path:
+    """Return where a snapshot is: `k3s etcd-snapshot save` prints its name without the folder."""
+    from meshd.k3s.paths import K3sPaths
+
+    saved = K3sPaths().snapshots / snapshot
+    is_meant = not os.path.lexists(snapshot) and os.path.lexists(saved)
+    return saved if is_meant else snapshot.absolute()
+
+
 def _show(shown: Json, snapshot: Path | None) -> None:
     size, written = shown["database_bytes"] / (1 << 20), span(shown["database_written_s_ago"])
     rejoin, dead = shown["rejoin"], shown["dead"]
-    click.echo(f"reset of etcd's membership on {shown['node']}, cluster {shown['cluster_id']}:")
     if snapshot is None:
         told = f"{size:.1f} MiB, last written {written} ago; a copy of it is kept"
     else:

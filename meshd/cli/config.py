@@ -182,7 +182,8 @@ def init(
 
     FILE has a token in it: mode 0600. A file that exists is not overwritten.
     """
-    from meshd.config.template import draft, write_draft
+    from meshd.config.template import CONTROL_PLANE_DEFAULT, draft, write_draft
+    from roles import Bounds
 
     given = None if token_file is None else given_token(token_file)
     text = draft(
@@ -193,8 +194,14 @@ def init(
         click.echo(text, nl=False)
         return
     beside = write_draft(text, file)
+    room = ""
+    if given is None and nodes is None:
+        most = Bounds.bounded(control_plane=control_plane or CONTROL_PLANE_DEFAULT).nodes_max
+        room = (
+            f"It is for {most} machines (--nodes). Any more need a join token, and stay workers.\n"
+        )
     click.echo(
-        f"{file} holds the token: keep it to yourself ({beside} beside it is for editors).\n"
+        f"{file} holds the token: keep it to yourself ({beside} beside it is for editors).\n{room}"
         f"Copy it to every machine, and run `meshd up --config {shlex.quote(file.name)}` there.\n"
         f"next: meshd config validate {shlex.quote(str(file))}",
         err=True,

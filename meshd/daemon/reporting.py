@@ -234,7 +234,7 @@ def _look_at_k3s(paths: K3sPaths) -> tuple[int | None, int | None]:
     """Return when etcd's newest snapshot here was made, and when the first certificate ends."""
     made, ends = [], []
     with suppress(OSError):
-        snapshots = (paths.server / "db" / "snapshots").iterdir()
+        snapshots = paths.snapshots.iterdir()
         made = [one.stat().st_mtime_ns // 1_000_000 for one in snapshots if one.is_file()]
     for file in (paths.tls / "client-admin.crt", paths.agent_certificate):
         with suppress(OSError, ValueError):

@@ -34,6 +34,10 @@ class K3sPaths:
         return self.config_dir / "config.yaml.d" / "50-meshd.yaml"
 
     @cached_property
+    def snapshots(self) -> Path:
+        return self.server / "db" / "snapshots"
+
+    @cached_property
     def kubeconfig(self) -> Path:
         return self.config_dir / "k3s.yaml"
 

@@ -195,6 +195,8 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
         there, severity = " and ".join(stopped), "warning"
         state = f"meshd is stopped on {there}, and the cluster still answers"
         fix = f"run `meshd up` on {there}, and switch no server off"
+    elif stopped and len(stopped) == len(lost):
+        state = f"if k3s is stopped there, too: {state}"
     for former, now in back:
         yield _replaced(former, now, state, severity, is_removed=former in removed)
     if missed:

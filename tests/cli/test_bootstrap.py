@@ -161,3 +161,20 @@ def test_excluding_a_machine_says_who_votes_and_where_to_run_it_too(
     monkeypatch.setitem(fake_daemon.EXCLUSION, "changed", [])
     assert meshd("bootstrap", "exclude", "--undo", "n9").out.startswith("nothing changes on n1\n")
     assert meshd("bootstrap", "exclude").code == 2
+
+
+def test_a_snapshot_is_found_by_the_name_that_k3s_printed(
+    meshd: Meshd, daemon: FakeDaemon, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    folder = tmp_path / "snapshots"
+    folder.mkdir()
+    monkeypatch.setattr("meshd.k3s.paths.K3sPaths.snapshots", folder)
+    monkeypatch.chdir(tmp_path)
+    for name in ("only-there", "both"):
+        (folder / name).touch()
+    (tmp_path / "both").touch()
+    for name in ("only-there", "both", "nowhere"):
+        ran = meshd("bootstrap", "reset", "--from-snapshot", name, "--roll-back", "--dry-run")
+    assert ran.out.startswith(f"roll-back to a snapshot on n3, cluster {ID}:\n")
+    found = [Path(one["snapshot"]).parent for one in daemon.posted]
+    assert found == [folder, tmp_path, tmp_path]

@@ -229,8 +229,9 @@ def test_where_meshd_was_stopped_the_fix_is_to_start_it() -> None:
     node = node_in(world, left)
     known = node.directory[world.machines[stopped].node]
     known.connected, known.link = False, "left"
-    (fix,) = [one.fix for one in node.health if one.code == "MESH-3305"]
-    assert fix == "meshd was stopped there: `meshd up` starts it again"
+    (item,) = [one for one in node.health if one.code == "MESH-3305"]
+    assert item.fix == "meshd was stopped there: `meshd up` starts it again"
+    assert "; if k3s is stopped there, too: 2 of 3 servers left, " in item.text
 
 
 def test_a_stopped_meshd_counts_for_a_majority_only_on_a_server() -> None:
@@ -238,8 +239,8 @@ def test_a_stopped_meshd_counts_for_a_majority_only_on_a_server() -> None:
     (me, off, quiet), (worker, _) = seats(world)
     status = status_in(world, me)
     b, c, w = (world.machines[one].facts.name for one in (off, quiet, worker))
-    works = "The cluster works. It cannot lose another server. "
-    works += f"k3s on {c} is not seen."
+    works = f"The cluster works. k3s on {c} is not seen; "
+    works += "without it, the cluster cannot lose another server."
     found = told(changed(status, {b: "failed", c: "left"}))
     assert found == ("bad", f"{b} is off, or cut off.", works)
     title = headline_of(changed(status, {b: "failed", c: "failed", w: "left"})).title
@@ -251,8 +252,8 @@ def test_a_stopped_meshd_hides_no_error_and_not_what_can_be_lost() -> None:
     (me, _, quiet), _ = seats(world)
     name = world.machines[quiet].facts.name
     status = changed(status_in(world, me), {name: "left"})
-    detail = "The cluster works, with 2 of 3 servers. It cannot lose another server. "
-    detail += f"k3s on {name} is not seen."
+    detail = f"The cluster works. k3s on {name} is not seen; "
+    detail += "without it, the cluster cannot lose another server."
     assert told(status) == ("wait", f"meshd is stopped on {name}.", detail)
     item = Finding(code="MESH-1", severity="error", text="the disk is full", fix="free it")
     status = msgspec.structs.replace(status, health=(item,))
@@ -336,7 +337,7 @@ def test_servers_that_start_together_need_nobody_for_two_minutes() -> None:
         return {"k3s": "starting", "k3s_since_ms": status.at_ms - since_s * 1000}
 
     tone, title, detail = told(with_servers(status, *[starting(30)] * 3))
-    assert (tone, title.startswith("k3s is starting on ")) == ("wait", True)
+    assert (tone, title.startswith("k3s is not ready yet on ")) == ("wait", True)
     assert detail == "Nothing can be changed until enough servers are ready."
     tone, title, _ = told(with_servers(status, *[starting(130)] * 3))
     assert (tone, title.startswith("The cluster is stalled")) == ("bad", True)
@@ -361,7 +362,7 @@ def test_a_stopped_meshd_beside_a_dead_server_is_no_lost_majority() -> None:
     assert item.severity == "warning"
     assert "no majority" not in item.text
     assert f"`meshd up` on {known.name}" in item.fix
-    assert told(status_in(world, left))[2].startswith("The cluster works. It cannot lose another")
+    assert told(status_in(world, left))[2].startswith("The cluster works. k3s on ")
 
 
 def test_the_place_of_a_server_that_was_just_lost_is_promised_before_the_count_begins() -> None:
@@ -443,3 +444,14 @@ def test_the_plan_for_a_server_that_is_lost_already_has_the_time_that_is_left() 
     found = forecast(node_in(world, left), status, Supposed(lose=frozenset({gone})))
     (text,) = (one.text for one in found.changes if one.subject == "seats")
     assert text.endswith("w takes it in 4 minutes")
+
+
+def test_the_plan_names_the_successor_before_the_count_begins() -> None:
+    """MESH-3305 sends its reader there."""
+    world = world_after.__wrapped__(120.0)
+    (lost, left, _), _ = seats(world)
+    down(world, lost)
+    repair = RepairStatus(by="n", doing=None, waiting_for="k3s to answer", then=None, until_ms=None)
+    status = msgspec.structs.replace(status_in(world, left), repair=repair)
+    changes = forecast(node_in(world, left), status, Supposed()).changes
+    assert any(one.text.endswith(f" goes to {status.cluster.spares[0]}") for one in changes)
