@@ -170,7 +170,8 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     if wrong:
         unseen = f" k3s on {_names(stopped)} is not seen" if stopped else ""
         if any(one in servers for one in stopped):
-            works = f"The cluster works.{unseen}; without it, the cluster {room}."
+            then = room if 2 * len(serving) > seats else "stalls"
+            works = f"The cluster works.{unseen}; without it, the cluster {then}."
         else:
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""

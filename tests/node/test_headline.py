@@ -240,7 +240,7 @@ def test_a_stopped_meshd_counts_for_a_majority_only_on_a_server() -> None:
     status = status_in(world, me)
     b, c, w = (world.machines[one].facts.name for one in (off, quiet, worker))
     works = f"The cluster works. k3s on {c} is not seen; "
-    works += "without it, the cluster cannot lose another server."
+    works += "without it, the cluster stalls."
     found = told(changed(status, {b: "failed", c: "left"}))
     assert found == ("bad", f"{b} is off, or cut off.", works)
     title = headline_of(changed(status, {b: "failed", c: "failed", w: "left"})).title
