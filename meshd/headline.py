@@ -176,6 +176,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
             works += _promise(status, [one for one in lost if one in servers])
+        works += "" if lost or stopped else "".join(f" {text}" for text in _restarts(status))
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
@@ -225,7 +226,7 @@ def _wrong(
         yield say(_off(status, lost), "")
     if (error := _first_error(status)) is not None:
         yield _bad(error, "")
-    unheard = [one for one in heard if one.state == "suspect" and one.path is None]
+    unheard = [one for one in heard if one.state == "suspect" and (not one.path or one in servers)]
     if unheard:
         is_new = all(one.since_before for one in unheard)
         title = f"{_names(unheard)} {_are(unheard)} not heard yet."
@@ -284,12 +285,16 @@ def _besides(
     ]
     if off:
         yield f"{_names(off)} {_are(off)} off for more than a day."
+    yield from _restarts(status)
+    if status.health:
+        yield f"See the {_count(len(status.health), 'warning')}."
+
+
+def _restarts(status: Status) -> Iterator[str]:
     if status.cluster.restarts:
         names = list(status.cluster.restarts)
         turn = "" if len(names) == 1 else f", then on {_listed(names[1:])}"
         yield f"k3s will be restarted on {names[0]}{turn}: {status.cluster.restarts_why}."
-    if status.health:
-        yield f"See the {_count(len(status.health), 'warning')}."
 
 
 def _stuck(

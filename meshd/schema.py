@@ -218,6 +218,8 @@ class K3sRecord(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def shown(self) -> K3sShown:
         """What people are told of `state`."""
+        if self.state == "failed" and self.lost_database:  # For the others to make room in etcd.
+            return "waiting"
         return "unready" if self.state == "starting" and self.was_ready else self.state
 
 

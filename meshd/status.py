@@ -6,7 +6,7 @@ Pure. The names are the public contract of `meshd status -o json`: fields are on
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 import msgspec
@@ -32,7 +32,7 @@ from meshd.node import (
     was_taken_out,
     way_taken,
 )
-from meshd.node.orders import is_resetting
+from meshd.node.directory import Directory
 from meshd.schema import (
     CLOCK_MIN_MS,
     Facts,
@@ -428,14 +428,17 @@ def _cluster(node: Node, present: frozenset[NodeId], vip: VirtualAddress) -> Clu
         spares=_spares(node),
         restarts=tuple(one.name for one in restarts),
         restarts_why=str(reason) if reason else None,
-        rolls_back=_rolls_back(node),
+        rolls_back=_rolls_back(node.directory, servers_of(node), epoch=node.standing.epoch),
     )
 
 
-def _rolls_back(node: Node) -> str | None:
-    plan, epoch = node.standing.plan, node.standing.epoch
-    for known in (node.directory[one] for one in servers_of(node)):
-        if plan and is_resetting(known, plan, epoch) and known.k3s and known.k3s.calls:
+def _rolls_back(directory: Directory, servers: Iterable[NodeId], *, epoch: int) -> str | None:
+    """Return which server restores a snapshot: it begins the next epoch, and then starts k3s."""
+    for known in (directory[one] for one in servers):
+        if known.k3s is None or not known.k3s.calls:
+            continue
+        begins = known.k3s.resetting
+        if begins > epoch or (begins == epoch > 0 and known.endpoint is None):
             return known.name
     return None
 

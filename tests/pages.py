@@ -43,7 +43,7 @@ OTHER_PROGRAMS = {
 """Programs besides meshd that pages show, and why the laboratory does not run them."""
 
 NOT_TYPED = {
-    "events -f": "it goes on until somebody ends it",
+    "status --watch": "it goes on until somebody ends it",
     "fleet serve": "it goes on until somebody ends it: tests/lab/test_fleet.py types it",
     "fleet init": "needs a list: tests/fleet/test_init.py types it",
     "fleet tell": "needs a receiver: tests/fleet/test_messages.py types it",

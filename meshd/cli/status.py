@@ -123,10 +123,10 @@ def _summary(content: Json, *, wide: bool) -> str:
 def _ready(counted: int, nodes: list[Json]) -> int:
     """Return how many nodes are ready, where the machines know better than a server's count.
 
-    One knows that it is Ready before it is counted, and Kubernetes misses a dead one a minute late.
+    One knows that it is Ready before it is counted, and Kubernetes misses one a minute late.
     """
-    lost = [one for one in nodes if (one["state"], one["k3s"]) == ("failed", "ready")]
-    most = len(nodes) - len(lost) if lost else counted
+    able = [one for one in nodes if one["state"] != "failed" and one["k3s"] == "ready"]
+    most = len(able) + max(counted - len(nodes), 0)  # Some Nodes may not be meshd's.
     least = sum((one["state"], one["k3s"]) == ("alive", "ready") for one in nodes)
     return max(least, min(counted, most))
 

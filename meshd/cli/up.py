@@ -139,9 +139,11 @@ def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Ite
     units = tuple(_units())
     is_new_here = bool(units or placed)
     yield from (*units, *placed)
-    if is_new_here or not services.is_kept():
-        start = partial(services.start, anew=is_new_here)  # k3s keeps running.
+    start = partial(services.start, anew=is_new_here)
+    if units or not services.is_kept():
         yield Shortfall("start meshd, now and at every boot", start)
+    elif placed:
+        yield Shortfall("restart meshd; k3s keeps running", start)
 
 
 def _configuration(
@@ -169,7 +171,10 @@ def _configuration(
 
     is_new = not place.exists() or place.read_bytes() != content
     if is_new:
-        yield Shortfall(f"write {place}", write, is_config=True)
+        says = (
+            f"replace {place}, which differs from {given}" if place.exists() else f"write {place}"
+        )
+        yield Shortfall(says, write, is_config=True)
     is_agents = place.parent == KAIROS_FOLDER and KAIROS_AGENT.exists()
     if is_agents and (is_new or not handed_over.PLACE.exists()):
         yield Shortfall(

@@ -262,11 +262,17 @@ def _broken_servers(directory: Directory, servers: Collection[NodeId]) -> Iterat
                     "fix that, and remove no server: too few of them work. If most of their "
                     "databases are damaged: docs/reference/reset.md"
                 )
+            why = known.k3s.waiting_for or "it does not say why"
+            if known.k3s.lost_database and len(servers) > 1:
+                why = "its database is gone; it joins again once its old member has left etcd"
+                if ready == len(servers) - 1:
+                    fix = "there is nothing to do: the others see to that within a minute or two"
+                elif 2 * ready > len(servers):
+                    fix = "bring the other servers back: once all of them work, they see to that"
             yield Finding(
                 code="MESH-3318",
                 severity="warning",
-                text=f"k3s on {known.name}, a server, does not work: "
-                f"{known.k3s.waiting_for or 'it does not say why'}",
+                text=f"k3s on {known.name}, a server, does not work: {why}",
                 fix=fix,
                 nodes=(known.node,),
             )

@@ -402,7 +402,7 @@ def _cause_without_carrier(scene: _Scene) -> Finding:
     stopped = {one.name: one.k3s.kube_vip for one in scene.heard if one.k3s and one.k3s.kube_vip}
     logs = "`k3s kubectl -n kube-system get pods -o wide` on a server names the pods of kube-vip; "
     logs += "`… describe pod` and `… logs` say more"
-    if last is not None and last in scene.heard:
+    if last is not None and last in scene.heard and last.endpoint is not None:
         why = f"; kube-vip there: {stopped[last.name]}" if last.name in stopped else ""
         return Finding(
             code="MESH-6031",
@@ -417,7 +417,8 @@ def _cause_without_carrier(scene: _Scene) -> Finding:
             text=f"does not answer: kube-vip runs on no server ({each})",
             fix=f"{logs}. Without a registry its image must be on each server",
         )
-    was = f"{last.name} had it and is gone, and " if last is not None else ""
+    had = "had it last" if last in scene.heard else "had it and is gone"
+    was = f"{last.name} {had}, and " if last is not None else ""
     return Finding(
         code="MESH-6034",
         text=f"does not answer: {was}no server has taken it yet",

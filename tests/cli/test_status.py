@@ -22,7 +22,7 @@ The cluster works, with 2 of 3 servers. It cannot lose another server.
 network  oak-7f3a9c12   its token is for 5 machines, and 2 have used it
 node     n1   control-plane, started the cluster   up 5m11s
 phase    steady   the cluster has formed
-cluster  https://10.0.0.50:6443   control plane 3/3 ready, 4 nodes ready   k3s version \
+cluster  https://10.0.0.50:6443   control plane 3/3 ready, 3 nodes ready   k3s version \
 v1.34.1+standin (stand-in, not k3s)
 vip      10.0.0.50 held by n1
 ledger   41 entries
@@ -347,4 +347,9 @@ def test_a_time_that_may_be_longer_says_so(meshd: Meshd, daemon: FakeDaemon) -> 
 def test_no_fewer_nodes_are_ready_than_the_table_shows(meshd: Meshd, daemon: FakeDaemon) -> None:
     """A machine knows that it is Ready some seconds before a server has counted it."""
     daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], "nodes_ready": 1}}
+    assert ", 2 nodes ready" in line_of(meshd, "cluster")
+
+
+def test_a_machine_whose_k3s_is_down_is_not_counted(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], "nodes_ready": 3}}
     assert ", 2 nodes ready" in line_of(meshd, "cluster")

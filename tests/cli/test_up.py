@@ -279,3 +279,14 @@ def test_it_stays_a_gate_when_people_renew_one_machine_after_the_other(
     daemon.status = lambda: answers.pop(0) if answers[1:] else answers[0]
     ran = meshd("up", "--config", str(machine.given), *more)
     assert ran.out.endswith("ready: `meshd status` shows the cluster\n")
+
+
+def test_it_says_that_it_replaces_a_file_and_restarts_meshd(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon
+) -> None:
+    assert meshd("up", "--config", str(machine.given)).code == 0
+    machine.placed.write_text(f"{machine.placed.read_text()}# Edited here.\n")
+    assert meshd("up", "--config", str(machine.given), "--dry-run").out.splitlines() == [
+        f"to do: replace {machine.placed}, which differs from {machine.given}",
+        "to do: restart meshd; k3s keeps running",
+    ]

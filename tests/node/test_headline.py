@@ -10,7 +10,7 @@ from meshd.forecast import Supposed, forecast
 from meshd.headline import headline_of, spoken
 from meshd.node.health import health_items
 from meshd.schema import LinkState, Outlook
-from meshd.status import Headline, PeerStatus, RepairStatus, Status
+from meshd.status import Headline, PeerStatus, RepairStatus, Status, _rolls_back
 from roles import Finding
 from simulations.model.world import World
 from tests.node.test_status import node_in, seats, status_in, world_after
@@ -455,3 +455,50 @@ def test_the_plan_names_the_successor_before_the_count_begins() -> None:
     status = msgspec.structs.replace(status_in(world, left), repair=repair)
     changes = forecast(node_in(world, left), status, Supposed()).changes
     assert any(one.text.endswith(f" goes to {status.cluster.spares[0]}") for one in changes)
+
+
+def test_a_server_with_a_new_disk_needs_nobody_while_the_others_make_room() -> None:
+    world = world_after.__wrapped__(120.0)
+    (restored, left, third), _ = seats(world)
+    node = node_in(world, left)
+    known = node.directory[world.machines[restored].node]
+    known.k3s = msgspec.structs.replace(known.k3s, state="failed", lost_database=True)
+    servers = [world.machines[one].node for one in (restored, left, third)]
+
+    def item() -> Finding:
+        found = health_items(node.directory, state=node.genesis.state, vip=None, servers=servers)
+        return next(one for one in found if one.code == "MESH-3318")
+
+    assert item().fix.startswith("there is nothing to do")
+    assert told(status_in(world, left))[0] == "wait"
+    other = node.directory[servers[2]]
+    other.k3s = msgspec.structs.replace(other.k3s, state="starting")
+    assert "nothing to do" not in item().fix
+    assert "node remove" not in item().fix
+
+
+def test_a_server_that_misses_its_heartbeats_is_not_counted_on() -> None:
+    world = world_after(120.0)
+    status = status_in(world, seats(world)[1][0])
+    tone, title, _ = told(with_servers(status, {"state": "suspect"}, {}, {}))
+    assert (tone, title.endswith(" does not answer.")) == ("wait", True)
+
+
+def test_the_restarts_to_come_are_still_told_while_one_is_under_way() -> None:
+    world = world_after(120.0)
+    status = with_servers(status_in(world, seats(world)[1][0]), {"k3s": "starting"}, {}, {})
+    cluster = msgspec.structs.replace(status.cluster, restarts=("n8",), restarts_why="it is new")
+    detail = told(msgspec.structs.replace(status, cluster=cluster))[2]
+    assert detail.endswith(" k3s will be restarted on n8: it is new.")
+
+
+def test_a_roll_back_is_named_until_its_server_answers() -> None:
+    world = world_after.__wrapped__(120.0)
+    (caller, *_), (worker, _) = seats(world)
+    node = node_in(world, worker)
+    known = node.directory[world.machines[caller].node]
+    known.k3s = msgspec.structs.replace(known.k3s, calls="n/1", resetting=1)
+    assert _rolls_back(node.directory, [known.node], epoch=1) is None
+    known.k3s = msgspec.structs.replace(known.k3s, endpoint=None)
+    assert _rolls_back(node.directory, [known.node], epoch=1) == known.name
+    assert _rolls_back(node.directory, [known.node], epoch=2) is None

@@ -218,3 +218,8 @@ def test_a_roll_back_is_the_whole_reason_why_no_api_answers() -> None:
     everybody[IDS[1]].k3s = msgspec.structs.replace(record("waiting"), calls="n/1")
     (item,) = service_health(everybody, FORMED, None, FINE)
     assert item.text.endswith("on no server while n1 takes the cluster back to a snapshot")
+
+
+def test_a_server_whose_k3s_is_down_is_not_blamed_for_the_address() -> None:
+    problem = seen(Scene(lease=N1, mute=(1,))).problem
+    assert problem == "does not answer: n1 had it last, and no server has taken it yet"
