@@ -220,6 +220,8 @@ class K3sRecord(msgspec.Struct, frozen=True, kw_only=True):
         """What people are told of `state`."""
         if self.state == "failed" and self.lost_database:  # For the others to make room in etcd.
             return "waiting"
+        if self.state == "ready" and self.calls and self.resetting > self.epoch:
+            return "unready"  # The other servers stop for its roll-back, so it has no majority.
         return "unready" if self.state == "starting" and self.was_ready else self.state
 
 

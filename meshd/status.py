@@ -420,7 +420,7 @@ def _cluster(node: Node, present: frozenset[NodeId], vip: VirtualAddress) -> Clu
     return ClusterStatus(
         endpoint=endpoint,
         servers=tuple(known.node_ip for known in servers if known.node_ip is not None),
-        control_plane_ready=sum(record.state == "ready" for record in records),
+        control_plane_ready=sum(record.shown == "ready" for record in records),
         control_plane_seats=len(plan.seats) if plan is not None else None,
         nodes_ready=max(counts, default=None),
         k3s_version=next((one for one in versions if one), None),

@@ -95,6 +95,10 @@ def _summary(content: Json, *, wide: bool) -> str:
     if node["waiting_for"]:
         lines.append(("waiting", cell(node["waiting_for"])))
     ready = f"control plane {cluster['control_plane_ready']}/{seats_in(content)} ready"
+    stopped = [one for one in content["nodes"] if one["state"] == "left"]
+    there = [one for one in stopped if not (one.get("removed") or one.get("replaced_by"))]
+    if unseen := sum(one["role"] == "control-plane" for one in there):
+        ready += f" ({unseen} not seen)"
     if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
         ready += f" ({cluster['control_plane_wanted']} wanted)"
     if cluster["nodes_ready"] is not None:

@@ -353,3 +353,12 @@ def test_no_fewer_nodes_are_ready_than_the_table_shows(meshd: Meshd, daemon: Fak
 def test_a_machine_whose_k3s_is_down_is_not_counted(meshd: Meshd, daemon: FakeDaemon) -> None:
     daemon.status = {**FORMED, "cluster": {**FORMED["cluster"], "nodes_ready": 3}}
     assert ", 2 nodes ready" in line_of(meshd, "cluster")
+
+
+def test_a_server_whose_meshd_is_stopped_is_not_called_unready(
+    meshd: Meshd, daemon: FakeDaemon
+) -> None:
+    nodes = [{**FORMED["nodes"][0], "state": "left"}, *FORMED["nodes"][1:]]
+    cluster = {**FORMED["cluster"], "control_plane_ready": 2}
+    daemon.status = {**FORMED, "nodes": nodes, "cluster": cluster}
+    assert "control plane 2/3 ready (1 not seen)," in line_of(meshd, "cluster")

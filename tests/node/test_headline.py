@@ -502,3 +502,13 @@ def test_a_roll_back_is_named_until_its_server_answers() -> None:
     known.k3s = msgspec.structs.replace(known.k3s, endpoint=None)
     assert _rolls_back(node.directory, [known.node], epoch=1) == known.name
     assert _rolls_back(node.directory, [known.node], epoch=2) is None
+
+
+def test_a_server_that_has_stopped_the_others_for_a_roll_back_is_not_ready() -> None:
+    world = world_after.__wrapped__(120.0)
+    (caller, *_), (worker, _) = seats(world)
+    known = node_in(world, worker).directory[world.machines[caller].node]
+    known.k3s = msgspec.structs.replace(known.k3s, calls="n/1", resetting=1)
+    status = status_in(world, worker)
+    assert [one.k3s for one in status.nodes if one.id == known.node] == ["unready"]
+    assert status.cluster.control_plane_ready == 2
