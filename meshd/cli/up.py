@@ -74,8 +74,8 @@ def up(
     """Make this machine part of its cluster, now and at every boot.
 
     It checks the machine and its cloud-config, puts in place what is missing, starts meshd, and
-    waits until the cluster is ready. It leaves existing files as they are. A new worker does not
-    wait for a server that has died, unless you give --timeout.
+    waits until the cluster is ready. It replaces no file but its copy of --config. A new worker
+    does not wait for a server that has died, unless you give --timeout.
     """
     from meshd.k3s.state import in_formed_cluster
 
