@@ -32,6 +32,8 @@ NAMED_MAX = 3
 
 _SOON_CLEAR = "Within seconds it is clear whether that is a fault."
 
+_SETTLED = "The servers settle that among themselves within seconds."
+
 _STALLED = "Pods keep running, but nothing can be changed."
 
 _FORMING = {
@@ -309,6 +311,8 @@ def _stuck(
     newest = max((one for one in since if one is not None), default=0)
     age_s = abs(status.at_ms - newest) / 1000  # By their clocks, which may be wrong.
     if left >= needed:
+        if gone and age_s < SETTLES_S:  # The others choose a new leader.
+            return _wait(_silent(gone), _SETTLED)
         return _not_ready(status, [one for one in missing if one not in gone], age_s)
     if age_s < SETTLES_S:
         return _wait(_silent(missing), _SOON_CLEAR)
@@ -333,8 +337,7 @@ def _not_ready(status: Status, late: Sequence[PeerStatus], age_s: float) -> Head
         until = "Nothing can be changed until enough servers are ready."
         return _wait(f"k3s is not ready yet on {names}.", answers if _serving(status) else until)
     if age_s < SETTLES_S:
-        settles = "The servers settle that among themselves within seconds."
-        return _wait(f"k3s does not answer on {names}.", settles)
+        return _wait(f"k3s does not answer on {names}.", _SETTLED)
     is_here = status.node.id in [one.id for one in late]
     cure = 'The line "waiting" says why.' if is_here else "`meshd status` there says why."
     if lacks_databases:

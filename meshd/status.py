@@ -327,8 +327,7 @@ def _peer(
         carries=carried[known.node],
         since_ms=known.since_ms(now),
         since_before=not known.was_alive and known.node not in present,
-        # A time of a clock that was never set says nothing.
-        k3s_since_ms=record.since_ms if record and record.since_ms >= CLOCK_MIN_MS else None,
+        k3s_since_ms=_k3s_since_ms(record),
         waiting_on=on,
         removed=known.node not in present
         and was_taken_out(node.directory, servers_of(node), known),
@@ -338,6 +337,13 @@ def _peer(
         may_vote=known.candidate is not None and is_willing(known.candidate),
         site=known.location.site or msgspec.UNSET,
     )
+
+
+def _k3s_since_ms(record: K3sRecord | None) -> int | None:
+    """Return since when k3s is as it is shown; a clock that was never set says nothing."""
+    if record is None or record.since_ms < CLOCK_MIN_MS:
+        return None
+    return None if record.state == "ready" != record.shown else record.since_ms
 
 
 def servers_of(node: Node) -> tuple[NodeId, ...]:

@@ -253,7 +253,8 @@ def _broken_servers(directory: Directory, servers: Collection[NodeId]) -> Iterat
     for known in directory.here():
         if known.node in servers and known.k3s is not None and known.k3s.state == "failed":
             fix = (
-                f"fix that. To give its place to another machine: `meshd node remove {known.name}`"
+                "if that lasts for two minutes, fix it. To give its place to another machine: "
+                f"`meshd node remove {known.name}`"
             )
             if len(servers) == 1:
                 fix = "fix that: without its only server the cluster cannot be changed"

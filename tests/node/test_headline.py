@@ -510,5 +510,15 @@ def test_a_server_that_has_stopped_the_others_for_a_roll_back_is_not_ready() -> 
     known = node_in(world, worker).directory[world.machines[caller].node]
     known.k3s = msgspec.structs.replace(known.k3s, calls="n/1", resetting=1)
     status = status_in(world, worker)
-    assert [one.k3s for one in status.nodes if one.id == known.node] == ["unready"]
+    (row,) = (one for one in status.nodes if one.id == known.node)
+    assert (row.k3s, row.k3s_since_ms) == ("unready", None), "its record dates the ready state"
     assert status.cluster.control_plane_ready == 2
+
+
+def test_while_the_others_choose_a_leader_the_dead_server_is_named() -> None:
+    world = world_after(120.0)
+    status = status_in(world, seats(world)[1][0])
+    dead = {"state": "failed", "since_ms": status.at_ms - 2000}
+    status = with_servers(status, dead, {"k3s": "unready", "k3s_since_ms": status.at_ms}, {})
+    name = next(one.name for one in status.nodes if one.state == "failed")
+    assert told(status)[:2] == ("wait", f"{name} does not answer.")

@@ -56,6 +56,7 @@ def test_a_server_that_lives_and_does_not_work_is_named_with_what_replaces_it() 
     assert item.code == "MESH-3318"
     assert "n1, a server, does not work: the disk is full" in item.text
     assert "`meshd node remove n1`" in item.fix
+    assert item.fix.startswith("if that lasts"), "a server that joins again may still complain"
     (alone,) = found((broken.node,))
     assert "remove" not in alone.fix, "no other machine has the cluster's database"
     broken.link = "failed"
