@@ -147,9 +147,9 @@ def test_one_identity_on_two_machines_is_named_and_votes_no_more(bench: Bench) -
     (built.node("n2").state / "machine").unlink()  # Else the copy would be noticed at its start.
     for name in ("n1", "n2", "n3"):
         built.start(name)
-    bench.wait_until("n3 to name it", lambda: "MESH-3303" in health_codes(built, "n3"))
+    # Whether n3 can name it, too (MESH-3303), is chance: both twins must sign the same `seq`.
     for twin in ("n1", "n2"):
         bench.wait_until(f"{twin} to stop voting", partial(is_halted, built, twin))
         assert "this node's key is in use on two machines" in waits_for(built, twin)
-        assert "MESH-4005" in health_codes(built, twin)
+        bench.wait_until(f"{twin} to say so", lambda: "MESH-4005" in health_codes(built, twin))  # noqa: B023 - It is called at once.
     assert bench.clusters() == ()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import get_args
+
 import pytest
 from msgspec.structs import replace
 
@@ -9,7 +11,7 @@ from ledger import Instant, Moment, NodeId, sign_entry
 from ledger.registers import Registers
 from meshd.node import EVENT_TOLD_S, Directory
 from meshd.node.health import health_items, peer_faults
-from meshd.node.history import REWRITES_MIN, WATCHED_S
+from meshd.node.history import REWRITES_MIN, WATCHED_S, Contradiction
 from meshd.node.ingest import EntriesRead
 from meshd.schema import K3sRecord, Outlook
 from roles import Finding
@@ -191,3 +193,10 @@ def test_a_lost_worker_or_an_unformed_cluster_is_no_finding() -> None:
     assert findings(servers=1, lost=2) == []
     assert findings(servers=0, lost=1) == []
     assert findings(servers=3, lost=0) == []
+
+
+def test_a_key_that_goes_on_contradicting_itself_is_named_as_in_use_twice() -> None:
+    again = next(one for one in get_args(Contradiction) if one != "once")
+    (item,) = peer_faults(people.directory(0), {}, {people.IDS[1]: again})
+    assert (item.code, item.severity) == ("MESH-3303", "error")
+    assert item.text.endswith("its key is in use on two machines")
