@@ -85,7 +85,11 @@ def own_interfaces(interfaces: Sequence[Interface], *, only: str | None) -> tupl
 
 
 def read_interfaces() -> tuple[Interface, ...]:
-    """Return all interfaces as they are, by index."""
+    """Return all interfaces as the kernel last told of them, by index.
+
+    It tells of an IPv6 address with `nodad`, such as kube-vip's, a moment after it was added
+    (Linux, net/ipv6/addrconf.c). What does not look again uses `ask_interfaces`.
+    """
     global _reader  # noqa: PLW0603  (many ask, many times a second, and little changes)
     if _reader is None or _reader.process != os.getpid():  # A child may be in another namespace.
         _reader = _InterfaceReader()
@@ -105,7 +109,7 @@ class _InterfaceReader:
     def read(self) -> tuple[Interface, ...]:
         with self._lock:
             if self._has_news() or self._last is None:
-                self._last = _ask()
+                self._last = ask_interfaces()
             return self._last
 
     def _has_news(self) -> bool:
@@ -124,7 +128,8 @@ class _InterfaceReader:
 _reader: _InterfaceReader | None = None
 
 
-def _ask() -> tuple[Interface, ...]:
+def ask_interfaces() -> tuple[Interface, ...]:
+    """Return all interfaces as they are at this moment, by index."""
     with socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, socket.NETLINK_ROUTE) as sock:
         sock.bind((0, 0))
         links = list(_dump(sock, _RTM_GETLINK))

@@ -15,7 +15,7 @@ from ipaddress import ip_interface
 import structlog
 
 from meshd.holder import processes
-from meshd.host.interfaces import read_interfaces
+from meshd.host.interfaces import ask_interfaces
 from meshd.host.iproute import run_ip
 from meshd.k3s.api import ServerReading, VipLease
 from meshd.k3s.service import HostInit
@@ -120,7 +120,7 @@ async def remove_address(address: str) -> list[str]:
     single = ip_interface(address)
 
     def have_it() -> list[str]:
-        return [interface.name for interface in read_interfaces() if single in interface.held]
+        return [interface.name for interface in ask_interfaces() if single in interface.held]
 
     removed = []
     for name in have_it():

@@ -55,8 +55,8 @@ CHANGES = """
 import json, subprocess
 from meshd.host import interfaces
 
-asked, seen, ask = [], [], interfaces._ask
-interfaces._ask = lambda: asked.append(None) or ask()
+asked, seen, ask = [], [], interfaces.ask_interfaces
+interfaces.ask_interfaces = lambda: asked.append(None) or ask()
 for change in (None, "add", "del"):
     if change is not None:
         subprocess.run(["ip", "address", change, "10.9.9.9/24", "dev", "lo"], check=True)

@@ -85,12 +85,13 @@ def test_a_kernel_without_ipv6_has_no_address_of_it(
 IN_A_NETWORK_OF_ITS_OWN = """
 import sys
 import trio
-from meshd.host.interfaces import read_interfaces
+from meshd.host import interfaces
 from meshd.k3s import vip as kubevip, vip_guard
 
 async def main():
-    names = [i.name for i in read_interfaces()]
+    names = [i.name for i in interfaces.read_interfaces()]
     assert names == ["lo"], names
+    interfaces._InterfaceReader._has_news = lambda _: False  # As while the kernel's news is late.
     for vip, others in (("10.0.0.50", "10.0.0.50/24"), ("fd00::50", "fd00::50/64")):
         single = 128 if ":" in vip else 32
         assert not await vip_guard.remove_address(vip)
