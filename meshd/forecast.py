@@ -17,7 +17,7 @@ from meshd.headline import NAMED_MAX
 from meshd.node import Node, at_site, heirs_of, ranked_spares, ready_spares, site_name, sites_of
 from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
-from meshd.times import span
+from meshd.times import length
 from roles import Bounds, Candidate, ClusterPlan, Ranking, rank
 from roles.plan import Location
 from roles.ranking import failures_tolerated
@@ -225,7 +225,7 @@ def _repairs(node: Node, status: Status, spares: Ranking) -> Iterator[ForecastLi
     if repair is not None and (repair.doing or repair.waiting_for):
         text = f"{repair.by} looks after the servers: {repair.text(status.at_ms)}"
         yield ForecastLine(subject="seats", text=text)
-    if missed and not (repair is not None and (repair.doing or repair.then)):  # No count runs yet.
+    if missed and not (repair is not None and repair.is_at_work):
         yield _succession(node, status, missed, spares, lose=())
 
 
@@ -308,7 +308,7 @@ def _succession(
     elif math.isinf(after_s):
         text = f"no other machine takes the place of {names}: p2p.meshd.repair_after is 0s"
     else:
-        text = f"after {span(after_s)} the place of {names} goes to {' and '.join(takers)}"
+        text = f"after {length(after_s)} the place of {names} goes to {' and '.join(takers)}"
     return ForecastLine(subject="seats", text=text)
 
 

@@ -119,6 +119,9 @@ def _headline_of(status: Status) -> Headline:
         return _bad(
             title, "The other machines no longer let it in. The error below says what to do."
         )
+    if (status.node.phase, status.genesis.phase) == ("starting", "formed"):
+        title = f"meshd has just started on {status.node.name}."
+        return _wait(title, "Within seconds it knows how k3s and the other machines are.")
     # A large site may be silent while the servers work: then this machine is on the right side.
     goes_on = any(one.is_silent and not one.is_needed for one in sites_in(status).values())
     if others > 1 and 2 * hears < others and not goes_on:
@@ -178,7 +181,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
             works += _promise(status, [one for one in lost if one in servers])
-        works += "" if lost or stopped else "".join(f" {text}" for text in _restarts(status))
+        works += "" if lost or stopped else "".join(f" {text}" for text in _next_restart(status))
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
@@ -194,8 +197,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
 
 def _promise(status: Status, lost: Sequence[PeerStatus]) -> str:
     """Say that a lost server is replaced, until the count begins: Kubernetes must miss it, too."""
-    is_counted = status.repair is not None and bool(status.repair.then or status.repair.doing)
-    if len(lost) != 1 or not status.cluster.spares or is_counted:
+    if len(lost) != 1 or not status.cluster.spares or _is_at_work(status):
         return ""
     return " If it stays away, a worker takes its place."
 
@@ -236,9 +238,19 @@ def _wrong(
     late = [one for one in heard if one.role not in ("none", None) and one.k3s != "ready"]
     if late:
         say = _bad if any(one.k3s == "failed" for one in late) else _wait
-        yield say(f"k3s is not ready on {_names(late)}.", "")
+        yield say(_late(status, late), "")
     if stopped:
         yield _wait(f"meshd is stopped on {_names(stopped)}.", "")
+
+
+def _late(status: Status, late: Sequence[PeerStatus]) -> str:
+    """Say on which machines k3s is not ready, or what meshd does there if that is the reason."""
+    if all(one.k3s != "failed" for one in late):
+        if all(one.restarting for one in late):
+            return f"meshd restarts k3s on {_names(late)}."
+        if len(late) == 1 and status.repair is not None and status.repair.seats(late[0].name):
+            return f"{late[0].name} is becoming a server."
+    return f"k3s is not ready on {_names(late)}."
 
 
 def _may_be_spare(status: Status, one: PeerStatus) -> bool:
@@ -271,7 +283,7 @@ def _site_losses(status: Status) -> Iterator[str]:
 
 
 def _is_at_work(status: Status) -> bool:
-    return status.repair is not None and bool(status.repair.doing or status.repair.then)
+    return status.repair is not None and status.repair.is_at_work
 
 
 def _besides(
@@ -297,6 +309,14 @@ def _restarts(status: Status) -> Iterator[str]:
         names = list(status.cluster.restarts)
         turn = "" if len(names) == 1 else f", then on {_listed(names[1:])}"
         yield f"k3s will be restarted on {names[0]}{turn}: {status.cluster.restarts_why}."
+
+
+def _next_restart(status: Status) -> Iterator[str]:
+    """Yield only which machine is next while one has its turn: the reason was told before."""
+    if not any(one.restarting for one in status.nodes):
+        yield from _restarts(status)
+    elif status.cluster.restarts:
+        yield f"{status.cluster.restarts[0]} is next."
 
 
 def _stuck(

@@ -130,6 +130,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     booted_s: int = 0  # When the machine was switched on, by its wall clock; 0: not known.
     disk_gib: int = 0  # Of the disk that has k3s' files; 0: not known.
     disk_used_percent: int = 0  # Of that disk, coarsely.
+    build: Text | msgspec.UnsetType = msgspec.UNSET  # Tells packages of one `software` apart.
 
     @property
     def bounds(self) -> Bounds:
@@ -205,6 +206,7 @@ class K3sRecord(msgspec.Struct, frozen=True, kw_only=True):
     superseded: bool = False  # It serves a database from before a reset, and is not stopped for it.
     was_ready: bool = False  # The k3s that runs was ready before, if it is not now.
     restart: Omitted = msgspec.UNSET  # Why the k3s that runs is to be restarted.
+    restarting: Omitted = msgspec.UNSET  # Why it is being restarted, until it is ready again.
     urgent: bool | msgspec.UnsetType = msgspec.UNSET  # That waits for nobody.
     settings: Omitted = msgspec.UNSET  # Digest of what its file adds to k3s on all servers.
     runs: Omitted = msgspec.UNSET  # The same of what its k3s was given, and its own.

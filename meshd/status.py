@@ -20,6 +20,7 @@ from meshd.node import (
     Node,
     NodePhase,
     VirtualAddress,
+    barred_workers,
     carer_of,
     connections_carried,
     heard_servers,
@@ -46,7 +47,7 @@ from meshd.schema import (
 )
 from meshd.times import soon
 from roles import Finding, GenesisPhase, RoleWish, is_willing, read_record
-from roles.repair import to_answer
+from roles.repair import becomes_server, to_answer, to_vote
 from roles.seats import read_seats
 
 Role = Literal["control-plane", "worker", "none"]
@@ -145,6 +146,9 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     software: str | None = None  # Its meshd: "meshd 0.2.0".
     k3s_version: str | None = None  # That runs there; another one may be installed by now.
     may_vote: bool = False  # Its token and role give it a vote, so it counts towards `nodes_max`.
+    barred: bool = False  # A worker that is to have no seat: `meshd node remove` named it.
+    restarting: str | None = None  # Why meshd restarts its k3s, until that is ready again.
+    build: str | None = None  # Of its meshd, if that is from a package: "2026-12-26 08:25:04".
     site: str | msgspec.UnsetType = msgspec.UNSET  # Equal on one LAN; left out if all are on one.
 
 
@@ -156,6 +160,15 @@ class RepairStatus(msgspec.Struct, frozen=True, kw_only=True):
     waiting_for: str | None
     then: str | None  # What happens when that wait ends by itself.
     until_ms: int | None  # And when, if nothing changes.
+
+    @property
+    def is_at_work(self) -> bool:
+        """Whether a change is under way, or is counted down to."""
+        return bool(self.doing or self.then)
+
+    def seats(self, name: str) -> bool:
+        """Whether that machine is being made a server."""
+        return self.doing == becomes_server(name) or self.waiting_for == to_vote(name)
 
     def text(self, at_ms: int) -> str:
         """Return what comes next, as the rest of a sentence about that server."""
@@ -335,6 +348,9 @@ def _peer(
         software=(facts.software or None) if facts is not None else None,
         k3s_version=(record.version or None) if record is not None else None,
         may_vote=known.candidate is not None and is_willing(known.candidate),
+        barred=known.node in barred_workers(node.directory, servers_of(node)),
+        restarting=(record.restarting or None) if record is not None else None,
+        build=(facts.build or None) if facts is not None else None,
         site=known.location.site or msgspec.UNSET,
     )
 

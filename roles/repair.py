@@ -95,7 +95,17 @@ def _come(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | W
         yield from _go(view, work, now)
     if view.seated is not None and now - view.seated > JOIN_S:
         yield Write(replace(view.charter, work=replace(work, failed=True)))
-    yield Wait(f"{seat.node_name} to become a voter in etcd")
+    yield Wait(to_vote(seat.node_name))
+
+
+def becomes_server(name: str) -> str:
+    """Return what is being done while a machine gets a seat."""
+    return f"{name} becomes a server"
+
+
+def to_vote(name: str) -> str:
+    """Return the wait for a machine that has a seat, and no vote in etcd yet."""
+    return f"{name} to become a voter in etcd"
 
 
 def _go(view: RepairView, work: Work, now: Instant) -> Iterator[RepairStep | Wait]:
@@ -224,7 +234,7 @@ def _unsettled(view: RepairView, dead: Collection[Seat], now: Instant) -> Iterat
         if seat.node not in view.silent and outside_s > JOIN_S:
             yield Work(seat=seat, comes=False, why="it is not a member of etcd")
         if seat not in dead and (member is None or not member.is_voter):
-            yield Wait(f"{seat.node_name} to become a voter in etcd")
+            yield Wait(to_vote(seat.node_name))
     if not all(one in seated for one in view.members):
         yield Wait("a member of etcd without a seat: somebody added it by hand")
 

@@ -37,6 +37,11 @@ _STAGES = {
     "reset": "the membership is reset; k3s starts, and any Nodes of dead servers are removed",
     "undoing": "it failed: the copy is being put back",
 }
+_STAGES_BACK = _STAGES | {
+    "asked": "k3s is being stopped on all servers",
+    "running": "k3s restores the snapshot",
+    "reset": "the snapshot is restored, and k3s starts on this server",
+}
 
 
 @click.group()
@@ -162,7 +167,7 @@ def reset(
             )
         cluster_id = click.prompt("\nType the cluster's id to continue", err=True)
     client.post(_PATH, wanted | {"cluster_id": str(cluster_id).strip()}, timeout_s=timeout_s)
-    _follow(client)
+    _follow(client, rolls_back=roll_back)
 
 
 def _found(snapshot: Path) -> Path:
@@ -210,16 +215,16 @@ def _listed(names: list[str]) -> str:
     return ", ".join(names) or "nobody"
 
 
-def _follow(client: Client) -> None:
+def _follow(client: Client, *, rolls_back: bool) -> None:
     """Show how far it is until it is over; it goes on without us."""
-    told = ""
+    told, stages = "", _STAGES_BACK if rolls_back else _STAGES
     while True:
         progress = client.get(_PATH)
         stage = progress["stage"]
         if stage is None:
             break
         if stage != told:
-            click.echo(f"  {_STAGES.get(stage, stage)}")
+            click.echo(f"  {stages.get(stage, stage)}")
             told = stage
         time.sleep(_LOOK_S)
     last = progress["last"]
@@ -230,5 +235,10 @@ def _follow(client: Client) -> None:
             fix="there is nothing to do: this node follows it; `meshd bootstrap status` shows it",
         )
     if last["outcome"] != "done":
-        raise MeshdError("MESH-4028", f"etcd's membership was not reset: {last['why']}")
+        what = "the snapshot was not restored" if rolls_back else "etcd's membership was not reset"
+        raise MeshdError("MESH-4028", f"{what}: {last['why']}")
+    if rolls_back:
+        click.echo(
+            "  this server answers with the snapshot's data; any others join it by themselves"
+        )
     click.echo(f"done: epoch {last['epoch']}; `meshd status` shows which servers are back")

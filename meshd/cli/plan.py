@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from urllib.parse import urlencode
 
@@ -13,7 +13,7 @@ from meshd.cli.client import Client, Json, resolve_node
 from meshd.cli.explain import meanings
 from meshd.cli.options import ask_first, at_terminal, complete_nodes, yes_option
 from meshd.cli.output import cell, output_option, print_answer, run_dir_option, table
-from meshd.cli.wait import POLL_INTERVAL_S
+from meshd.cli.wait import comes_true
 from meshd.errors import UsageError
 
 NODES_MAX = 999
@@ -132,21 +132,29 @@ def remove(
         ask_first(f"{gone['name']} gives its place as a server to another machine{lost}.", yes=yes)
     may = "may be a server again" if undo else "will no longer be a server"
     _tell(client.post("/v1/seats", wanted), f"{gone['name']} {may}")
-    if dead and not dry_run and not _becomes_removed(client, gone["id"]):
+    if not dry_run:
+        _wait_for_status(client, partial(_shows_removal, gone["id"], dead=dead, undo=undo))
+
+
+def _wait_for_status(client: Client, shows_it: Callable[[Json], bool]) -> None:
+    """Wait until status knows what was asked for: until then it gives the advice of before."""
+    if not comes_true(shows_it, client, _NOTICED_S):
         click.echo("This is recorded, but status does not show it yet.", err=True)
 
 
-def _becomes_removed(client: Client, whose: str) -> bool:
-    """Wait until status no longer misses a machine; return whether that happened in time."""
-    end = time.monotonic() + _NOTICED_S
-    while True:
-        nodes = client.get("/v1/status")["nodes"]
-        # A daemon of before an upgrade never says so.
-        if all(one.get("removed", True) for one in nodes if one["id"] == whose):
-            return True
-        if time.monotonic() >= end:
-            return False
-        time.sleep(POLL_INTERVAL_S)
+def _shows_removal(whose: str, status: Json, *, dead: bool, undo: bool) -> bool:
+    """Whether status follows `meshd node remove`. A daemon of before an upgrade says less."""
+    for one in status["nodes"]:
+        if one["id"] != whose:
+            continue
+        if dead:
+            return bool(one.get("removed", True))
+        if undo:
+            return not one.get("barred")
+        if one["role"] == "control-plane":
+            repair = status.get("repair") or {}
+            return bool(repair.get("doing") or repair.get("waiting_for"))
+    return True
 
 
 def _shut_out(
@@ -236,6 +244,12 @@ def set_roles(control_plane: int, run_dir: Path, *, dry_run: bool, yes: bool) ->
             ask_first(f"{seats - control_plane} of {seats} servers become workers.", yes=yes)
     done = client.post("/v1/seats", wanted)
     _tell(done, f"servers wanted: {control_plane}")
+    if not dry_run:
+        _wait_for_status(client, partial(_shows_size, control_plane))
+
+
+def _shows_size(wanted: int, status: Json) -> bool:
+    return bool(status["cluster"].get("control_plane_wanted", wanted) == wanted)
 
 
 def _tell(done: Json, what: str) -> None:
@@ -250,11 +264,10 @@ def _tell(done: Json, what: str) -> None:
 
 def _shown(content: Json) -> str:
     """Return the answer, what would be different, and the machines that change."""
-    width = max((len(str(one["subject"])) for one in content["changes"]), default=0)
+    changes = [one for one in content["changes"] if one["text"] != content["answer"]]
+    width = max((len(str(one["subject"])) for one in changes), default=0)
     lines = [cell(content["answer"])]
-    lines += [
-        f"  {cell(one['subject']):<{width}}  {cell(one['text'])}" for one in content["changes"]
-    ]
+    lines += [f"  {cell(one['subject']):<{width}}  {cell(one['text'])}" for one in changes]
     moved = [one for one in content["nodes"] if one["role"] != one["then"]]
     if moved:
         rows = [(one["name"], one["role"], one["then"] or "lost") for one in moved]

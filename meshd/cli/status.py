@@ -95,9 +95,8 @@ def _summary(content: Json, *, wide: bool) -> str:
     if node["waiting_for"]:
         lines.append(("waiting", cell(node["waiting_for"])))
     ready = f"control plane {cluster['control_plane_ready']}/{seats_in(content)} ready"
-    stopped = [one for one in content["nodes"] if one["state"] == "left"]
-    there = [one for one in stopped if not (one.get("removed") or one.get("replaced_by"))]
-    if unseen := sum(one["role"] == "control-plane" for one in there):
+    servers = [one for one in content["nodes"] if one["role"] == "control-plane"]
+    if unseen := sum(_is_unseen(content, one) for one in servers):
         ready += f" ({unseen} not seen)"
     if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
         ready += f" ({cluster['control_plane_wanted']} wanted)"
@@ -113,7 +112,7 @@ def _summary(content: Json, *, wide: bool) -> str:
         lines += [("" if at else "versions", line) for at, line in enumerate(versions)]
     repair = content.get("repair") or {}  # A daemon of before an upgrade has none.
     if repair.get("doing") or repair.get("waiting_for"):
-        waits = f"{repair.get('by')} waits for {repair.get('waiting_for')}"
+        waits = f"waiting for {repair.get('waiting_for')}"
         lines.append(("servers", cell(repair.get("doing") or waits)))
     lines.append(("vip", _vip(content["vip"])))
     if content.get("reports"):
@@ -122,6 +121,19 @@ def _summary(content: Json, *, wide: bool) -> str:
     rejected = f", {ledger['rejected']} from others refused" if ledger["rejected"] else ""
     lines.append(("ledger", f"{ledger['entries']} entries{rejected}"))
     return "\n".join(f"{name:<9}{text}" for name, text in lines)
+
+
+def is_gone(node: Json) -> bool:
+    """Whether nobody misses a machine: it left for good, or it is back under another identity."""
+    return bool(node.get("removed") or node.get("replaced_by"))
+
+
+def _is_unseen(content: Json, node: Json) -> bool:
+    """Whether k3s may well work on a machine: meshd there is stopped, or meshd here is new."""
+    if node["path"] == "self":
+        return bool(content["node"]["phase"] == "starting" and node["k3s"] == "waiting")
+    is_awaited = node["state"] == "suspect" and bool(node.get("since_before"))
+    return is_awaited or (node["state"] == "left" and not is_gone(node))
 
 
 def _ready(counted: int, nodes: list[Json]) -> int:
@@ -140,9 +152,9 @@ def _versions(content: Json) -> list[str]:
     names: dict[str, list[str]] = {}
     for node in content["nodes"]:
         if node["state"] == "alive" and node.get("software") and node.get("k3s_version"):
-            names.setdefault(f"{node['software']}, k3s {node['k3s_version']}", []).append(
-                node["name"]
-            )
+            build = f" (source of {node['build']})" if node.get("build") else ""
+            pair = f"{node['software']}{build}, k3s {node['k3s_version']}"
+            names.setdefault(pair, []).append(node["name"])
     return [cell(f"{pair} on {', '.join(sorted(on))}") for pair, on in sorted(names.items())]
 
 
@@ -218,23 +230,22 @@ def _nodes(content: Json, *, wide: bool) -> str:
     rows = []
     for node in sorted(content["nodes"], key=lambda node: (node["name"], node["id"])):
         gone_as = "taken out" if node.get("removed") else "replaced"
-        is_gone = bool(node.get("removed")) or node.get("replaced_by") is not None
-        if is_gone and not wide:
-            continue  # Nobody misses it: it left for good, or its machine is in another row.
+        if is_gone(node) and not wide:
+            continue
         mark = f" (hostname {node['hostname']})" if node.get("hostname") else ""
         mark += " *" if node["path"] == "self" else ""
         path = f"relay {node['relay']}" if node["relay"] else node["path"]
         rtt = None if node["rtt_ms"] is None else f"{node['rtt_ms']:.1f}ms"
         state = _lasting(content, node["state"], node["since_ms"])
         state += "+" if node.get("since_before") and node["since_ms"] is not None else ""
-        row = [f"{node['name']}{mark}", node["role"], gone_as if is_gone else state, path, rtt]
+        role = "worker only" if node.get("barred") else node["role"]
+        row = [f"{node['name']}{mark}", role, gone_as if is_gone(node) else state, path, rtt]
         unheard = node["state"] == "suspect" and node["path"] is None
         gone = unheard or node["state"] in ("failed", "left")  # What it said may no longer be true.
         k3s = "not started" if node["k3s"] == "absent" else node["k3s"]
-        row += [
-            node["node_ip"],
-            f"was {k3s}" if gone else _lasting(content, k3s, node["k3s_since_ms"]),
-        ]
+        k3s = f"was {k3s}" if gone else _lasting(content, k3s, node["k3s_since_ms"])
+        is_new = node["path"] == "self" and _is_unseen(content, node)
+        row += [node["node_ip"], "was ready" if is_new else k3s]
         rows.append([*row, node["id"], node["waiting_for"]] if wide else row)
     return table(head, rows)
 

@@ -18,10 +18,10 @@ import click
 from click.core import ParameterSource
 
 from meshd.cli import services
-from meshd.cli.client import Json
+from meshd.cli.client import Client, Json
 from meshd.cli.options import KAIROS_MARK, duration, state_dir_option
 from meshd.cli.output import cell, run_dir_option
-from meshd.cli.wait import ADDED, ADDRESS_TAKEN, GOALS, ready, wait_until
+from meshd.cli.wait import ADDED, ADDRESS_TAKEN, GOALS, comes_true, ready, wait_until
 from meshd.errors import MeshdError, NotPermitted, TimedOut
 
 INSTALL = (
@@ -31,6 +31,9 @@ INSTALL = (
 
 ADDRESS_S = 60.0
 """For the virtual address. After a power cut kube-vip took it within 24 s of its server's Ready."""
+
+LINKED_S = 10.0
+"""For the links to the other machines, after a start. They took up to 5 s."""
 
 UNITS = Path("/etc/systemd/system")
 KAIROS_AGENT = Path("/usr/bin/kairos-agent")
@@ -83,8 +86,9 @@ def up(
     source = click.get_current_context().get_parameter_source("timeout_s")
     names_timeout = source is not ParameterSource.DEFAULT
     with services.disk_errors():
-        changes = tuple(_changes(config, k3s_from, state_dir))
-        is_new = not in_formed_cluster(state_dir) and any(one.is_config for one in changes)
+        formed = in_formed_cluster(state_dir)
+        changes = tuple(_changes(config, k3s_from, formed=formed))
+        is_new = not formed and any(one.is_config for one in changes)
         for change in changes:
             if not dry_run:
                 change.make()
@@ -107,10 +111,19 @@ def _last_word(content: Json, timeout_s: float, run_dir: Path) -> str:
         wait_until((ADDRESS_TAKEN,), timeout_s, run_dir)
     except TimedOut:
         return "ready, except for the virtual address: `meshd status` says why"
+    comes_true(_is_linked, Client(run_dir), min(timeout_s, LINKED_S))
     return "ready: `meshd status` shows the cluster"
 
 
-def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Iterator[Shortfall]:
+def _is_linked(content: Json) -> bool:
+    """Whether the others know that meshd runs here: one without a link may say that it stopped."""
+    from meshd.node.directory import ALL_LINKED_UP_TO
+
+    here = [one for one in content["nodes"] if one["state"] in ("alive", "suspect")]
+    return len(here) > ALL_LINKED_UP_TO or all(one["path"] for one in here)
+
+
+def _changes(config: Path | None, k3s_from: Path | None, *, formed: bool) -> Iterator[Shortfall]:
     """Check everything, and yield what is to be done, in its order."""
     from meshd.k3s.delivery import ARCHITECTURES, unpack
     from meshd.k3s.environment import SEARCH_PATH
@@ -123,7 +136,7 @@ def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Ite
     refuse_foreign(paths, datetime.now(UTC))
     refuse_unfit(paths)
     environment = {"PATH": SEARCH_PATH} | services.environment()
-    placed = tuple(_configuration(config, environment, state_dir))
+    placed = tuple(_configuration(config, environment, formed=formed))
     has_k3s = find_binary(paths, environment) is not None
     if k3s_from is not None:
         architecture = ARCHITECTURES[platform.machine()]
@@ -147,16 +160,14 @@ def _changes(config: Path | None, k3s_from: Path | None, state_dir: Path) -> Ite
 
 
 def _configuration(
-    given: Path | None, environment: Mapping[str, str], state_dir: Path
+    given: Path | None, environment: Mapping[str, str], *, formed: bool
 ) -> Iterator[Shortfall]:
     """Check what the daemon will read, and yield what puts a new file there."""
     from meshd.config import handed_over, load_settings
     from meshd.config.placing import is_placed, refuse_other_network, settings_with
     from meshd.config.sources import KAIROS_FOLDER, OWN_FOLDER
     from meshd.host.files import make_folder, write_whole
-    from meshd.k3s.state import in_formed_cluster
 
-    formed = in_formed_cluster(state_dir)
     if given is None or is_placed(given):
         load_settings(None, environment, formed=formed)
         return

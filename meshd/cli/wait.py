@@ -16,7 +16,7 @@ from click.shell_completion import CompletionItem
 from meshd.cli.client import Client, Json
 from meshd.cli.options import duration
 from meshd.cli.output import cell, run_dir_option
-from meshd.cli.status import seats_in
+from meshd.cli.status import is_gone, seats_in
 from meshd.errors import DaemonUnreachable, TimedOut
 from meshd.firewall import API_PORT
 from meshd.times import span
@@ -188,10 +188,7 @@ def ready_or_added(content: Json) -> str | None:
         for one in content["nodes"]
         if one["role"] == "control-plane" and (one["state"], one["k3s"]) != ("alive", "ready")
     ]
-    died = all(
-        one["state"] == "failed" and not (one.get("removed") or one.get("replaced_by"))
-        for one in missing
-    )
+    died = all(one["state"] == "failed" and not is_gone(one) for one in missing)
     works = 2 * content["cluster"]["control_plane_ready"] > seats_in(content)
     if missing and died and works and content["node"]["role"] == "worker":
         return formed(content) or _own_k3s(content)
@@ -247,6 +244,16 @@ _MORE = {
     _FORMED.label: "`meshd explain genesis`",
     _VIP.label: "`meshd explain vip`",
 }
+
+
+def comes_true(is_so: Callable[[Json], bool], client: Client, within_s: float) -> bool:
+    """Wait without a word until status shows something; return whether it did in time."""
+    end = time.monotonic() + within_s
+    while not is_so(client.get("/v1/status")):
+        if time.monotonic() >= end:
+            return False
+        time.sleep(POLL_INTERVAL_S)
+    return True
 
 
 class Progress:

@@ -28,6 +28,7 @@ from meshd.errors import MeshdError
 from meshd.events import FactsObserved
 from meshd.host.clock import read_moment
 from meshd.host.machine import cpu_count, memory_mib, read_hostname
+from meshd.host.programs import build
 from meshd.host.speed import stretch
 from meshd.identity import Identity, hardware_keys, machine_id_digest, names_shown
 from meshd.k3s.credentials import Candidacy
@@ -103,6 +104,7 @@ class Source:
             vip_interface=interface_for_vip(settings.kubevip, found),
             vip_on=self.left_over.interface,
             software=f"meshd {__version__}",
+            build=build() or msgspec.UNSET,
             protocol_max=PROTOCOL_MAX,
             fuse=True,  # Of meshd.holder, beside every k3s that it starts.
             blocked=blocked,

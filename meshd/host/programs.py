@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import meshd
@@ -29,3 +30,16 @@ def launcher() -> tuple[str, ...]:
     # A package has an interpreter of its own, which is to find nothing of the machine's.
     alone = [("-I", sys.flags.isolated), ("-S", sys.flags.no_site)]
     return sys.executable, *(flag for flag, is_set in alone if is_set), str(program)
+
+
+def build() -> str | None:
+    """Return when the source of this package was last changed, in UTC; None outside a package.
+
+    Packages between two releases have one version, so each one's folder is `VERSION-SECONDS`.
+    """
+    assert meshd.__file__ is not None
+    tree = Path(meshd.__file__).absolute().parent.parent.parent
+    seconds = tree.name.removeprefix(f"{meshd.__version__}-")
+    if tree.parent != PACKAGED.parents[1] or not seconds.isdecimal():
+        return None
+    return f"{datetime.fromtimestamp(int(seconds), UTC):%Y-%m-%d %H:%M:%S}"

@@ -30,6 +30,9 @@ _TAKEN_OVER = ("settings", "version", "binary", "read")
 TURN_S = 60.0
 """What keeps k3s from being restarted may go only when another server is away."""
 
+BACK_S = 180.0
+"""A restart that takes longer is no explanation any more. Real ones took up to 72 s."""
+
 
 class Renewal:
     """Remembers for which end of its certificates k3s was restarted: once has to be enough.
@@ -47,6 +50,7 @@ class Renewal:
         self._due: tuple[int, str, datetime | None] | None = None  # Which process, and why.
         self._ends: int | None = None
         self._ends_until = 0.0
+        self._back_by = -math.inf
         self._renewed: datetime | None = None
         self._has_name_servers = False  # K3s was restarted for them.
         self.runs, self.urgent, self.is_over, self.takes_up = "", False, False, False
@@ -145,9 +149,15 @@ class Renewal:
             return False
         self._ends, why, self._renewed = self._due
         self._has_name_servers |= why.startswith("pods ask")  # Once has to be enough.
-        self._ends_until = now + TURN_S
+        self._ends_until, self._back_by = now + TURN_S, now + BACK_S
         self.done = self.done[0] + 1, why
         return True
+
+    def under_way(self, held: Held, now: float, *, is_ready: bool) -> str:
+        """Return why k3s is being restarted, until the next one is ready; else ""."""
+        if is_ready and (held.pid != self._ends or now >= self._ends_until):
+            self._back_by = -math.inf
+        return self.done[1] if now < self._back_by and not is_ready else ""
 
     def replaces(self, held: Held, launch: Launch, hangs_s: float, now: float) -> int | None:
         """Return the process to end, until another one runs in its place or its turn is over.

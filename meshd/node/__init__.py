@@ -15,6 +15,7 @@ from meshd.node.orders import seat_in
 from meshd.node.publish import current_links
 from meshd.node.repair import (
     SeatsWanted,
+    barred_workers,
     carer_of,
     outlook_now,
     ranked_spares,
@@ -60,6 +61,7 @@ __all__ = [
     "SeatsWanted",
     "VirtualAddress",
     "at_site",
+    "barred_workers",
     "carer_of",
     "check_asked",
     "closed_ports",

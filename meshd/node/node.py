@@ -198,8 +198,10 @@ class Node:
     @property
     def phase(self) -> NodePhase:
         """Where this node is on its way, as status shows it."""
-        waits = self.waiting_for
-        return phase_of(self.genesis.state, seat=self.seat, waiting=waits, has_facts=self._started)
+        waits, directory = self.waiting_for, self.directory
+        is_unseen = self.observed is None and directory.is_early and directory[self.me].is_ready
+        started = self._started and not is_unseen  # What it knows of k3s is from an earlier life.
+        return phase_of(self.genesis.state, seat=self.seat, waiting=waits, has_started=started)
 
     @property
     def rejected(self) -> Mapping[NodeId, int]:

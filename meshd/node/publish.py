@@ -226,6 +226,7 @@ def k3s_record(
             "epoch": max(seen.epoch, held.epoch if held is not None else 0),
             "seats": standing.succession.head.hex(),
             "restart": printable(seen.restart) if seen.restart else msgspec.UNSET,
+            "restarting": printable(seen.restarting) if seen.restarting else msgspec.UNSET,
             "since_ms": before.since_ms if before is not None and goes_on else now.wall_ms,
         }
     )

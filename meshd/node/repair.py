@@ -25,7 +25,7 @@ from meshd.node.sites import sites_of
 from meshd.schema import REMOVED_MAX, TURN_MAX, K3sRecord, Outlook, printable
 from roles import LONG_AGO, Candidate, ClusterPlan, Finding, Ranking, Seat, Wait
 from roles.ranking import failures_tolerated, rank_spares
-from roles.repair import next_step, why_barred
+from roles.repair import becomes_server, next_step, why_barred
 from roles.repair_view import (
     LEASE_S,
     Charter,
@@ -63,6 +63,12 @@ def outlook_now(directory: Directory, servers: Collection[NodeId]) -> Outlook | 
     if carer is None or carer.node not in directory.present():
         return None
     return carer.outlook if carer.is_ready else None
+
+
+def barred_workers(directory: Directory, servers: Collection[NodeId]) -> tuple[NodeId, ...]:
+    """Return the workers that are to have no seat, as the server with the Lease said last."""
+    carer = carer_of(directory, servers)
+    return carer.outlook.barred if carer is not None and carer.outlook is not None else ()
 
 
 def was_taken_out(directory: Directory, servers: Collection[NodeId], known: Known) -> bool:
@@ -122,8 +128,8 @@ def _doing(step: RepairStep | Wait | None, charter: Charter, directory: Director
 def _change(work: Work | None, directory: Directory) -> str:
     if work is None:
         return "the list of servers is written again"
-    does = "becomes a server" if work.comes and not work.failed else "gives up its place"
-    return f"{directory.name(work.seat.node)} {does}"
+    name = directory.name(work.seat.node)
+    return becomes_server(name) if work.comes and not work.failed else f"{name} gives up its place"
 
 
 def _taken_out(
@@ -241,7 +247,7 @@ class Care:
             address=_new_address(directory, plan),
         )
         step = next_step(view, now.at)
-        if self._told is None or not self._told.waits:
+        if self._told is None or not self._told.waits or self._told.until_ms:  # Or it counts down.
             self._waits_since = now.at
         turn = self._turn(directory, plan)
         self._told = outlook_of(step, charter, directory, plan, sight=sight, now=now, turn=turn)
@@ -335,8 +341,7 @@ def ranked_spares(
     if here is None:
         here = [one for known in directory.here() if (one := known.candidate)]
     if barred is None:
-        carer = carer_of(directory, [seat.node for seat in plan.seats])
-        barred = carer.outlook.barred if carer is not None and carer.outlook is not None else ()
+        barred = barred_workers(directory, [seat.node for seat in plan.seats])
     found = rank_spares(plan, here)
     kept = {one.node: why_barred(one.shown) for one in found.eligible if one.node in barred}
     eligible = tuple(one for one in found.eligible if one.node not in kept)

@@ -521,6 +521,10 @@ def _under_orders(
     for seat in plan.seats:
         if awaited == api_url(seat.node_ip):
             return _on_server(directory, plan, seat.node)
+    if observed is None and directory[directory.me].is_ready:
+        return Wait("meshd's first look at k3s")
+    if observed is not None and observed.state == "ready" != observed.shown:
+        return Wait("the other servers to stop k3s for the roll-back")
     if observed is None or observed.state != "ready":
         told = observed.waiting_for if observed is not None else None
         told = told or "k3s on this node to become ready"
@@ -532,10 +536,10 @@ def _under_orders(
 
 
 def phase_of(
-    genesis: GenesisState, *, seat: str, waiting: str | None, has_facts: bool
+    genesis: GenesisState, *, seat: str, waiting: str | None, has_started: bool
 ) -> NodePhase:
     """Return the phase that status shows: how far this node is on its way."""
-    if not has_facts:
+    if not has_started:
         return "starting"
     phase = genesis.phase
     if phase.startswith("halted"):

@@ -16,8 +16,8 @@ Json = dict[str, Any]
 
 _NODE: Json = {
     **dict.fromkeys(("relay", "waiting_for", "hostname", "replaced_by")),
-    **dict.fromkeys(("removed", "was_server", "lan", "since_before"), False),
-    **dict.fromkeys(("software", "k3s_version")),
+    **dict.fromkeys(("removed", "was_server", "lan", "since_before", "barred"), False),
+    **dict.fromkeys(("software", "k3s_version", "build", "restarting")),
     "carries": 0,
     "may_vote": True,
     "since_ms": 1_789_999_700_000,

@@ -178,3 +178,10 @@ def test_a_snapshot_is_found_by_the_name_that_k3s_printed(
     assert ran.out.startswith(f"roll-back to a snapshot on n3, cluster {ID}:\n")
     found = [Path(one["snapshot"]).parent for one in daemon.posted]
     assert found == [folder, tmp_path, tmp_path]
+
+
+def test_a_roll_back_is_followed_in_its_own_words(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.progress = [at("asked"), at("running"), at("reset"), ended("done")]
+    ran = meshd("bootstrap", "reset", "--from-snapshot", "a", "--roll-back", "--cluster-id", ID)
+    assert "  k3s restores the snapshot\n" in ran.out
+    assert "membership" not in ran.out

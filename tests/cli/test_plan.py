@@ -84,7 +84,7 @@ def test_a_machine_is_declared_dead_when_status_says_so(
     meshd: Meshd, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Until then status would advise switching it on."""
-    monkeypatch.setattr("meshd.cli.plan.POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
     removed = [False, False, False, True]
 
     def status() -> Json:
@@ -100,7 +100,50 @@ def test_a_machine_is_declared_dead_when_status_says_so(
     assert meshd("node", "remove", "n2", "--dead", "--dry-run").err == ""
 
 
+def with_n2(**changes: object) -> Json:
+    return {**FORMED, "nodes": [FORMED["nodes"][0] | changes, *FORMED["nodes"][1:]]}
+
+
+def wanting(servers: int) -> Json:
+    return {**FORMED, "cluster": {**FORMED["cluster"], "control_plane_wanted": servers}}
+
+
+@pytest.mark.parametrize(
+    ("command", "before", "after"),
+    [
+        ("node remove n2 --undo", with_n2(role="worker", barred=True), with_n2(role="worker")),
+        ("node remove n2", FORMED, {**FORMED, "repair": {"doing": "n4 becomes a server"}}),
+        ("roles set --control-plane 5", wanting(3), wanting(5)),
+    ],
+    ids=["undo", "remove", "size"],
+)
+def test_a_wish_about_the_servers_ends_when_status_knows_it(
+    meshd: Meshd,
+    daemon: FakeDaemon,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    command: str,
+    before: Json,
+    after: Json,
+) -> None:
+    monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
+    answers = [before, before, before, after]
+    daemon.status = lambda: answers.pop(0)
+    ran = meshd(*command.split())
+    assert (ran.code, ran.err, answers) == (0, "", [])
+
+
+def test_what_is_missing_is_said_once(
+    meshd: Meshd, monkeypatch: pytest.MonkeyPatch, daemon: FakeDaemon
+) -> None:
+    missing = "2 more machines are needed for 5 servers"
+    monkeypatch.setitem(PLAN, "answer", missing)
+    monkeypatch.setitem(PLAN, "changes", [{"subject": "missing", "text": missing}])
+    assert meshd("plan", "--control-plane", "5").out.count(missing) == 1
+
+
 def test_seats_are_changed_on_a_server(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.status = wanting(3)
     ran = meshd("roles", "set", "--control-plane", "3")
     assert (ran.code, ran.err) == (0, "")
     assert ran.out == (

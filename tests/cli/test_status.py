@@ -130,7 +130,7 @@ def test_who_was_taken_out_is_missed_by_nobody(meshd: Meshd, daemon: FakeDaemon)
 def test_what_comes_next_for_the_servers_is_shown(meshd: Meshd, daemon: FakeDaemon) -> None:
     repair = {"by": "n2", "doing": None, "waiting_for": "another machine", "then": None}
     daemon.status = {**FORMED, "repair": repair}
-    assert "\nservers  n2 waits for another machine\n" in meshd("status").out
+    assert "\nservers  waiting for another machine\n" in meshd("status").out
     daemon.status = {**FORMED, "repair": {**repair, "doing": "n5 becomes a server"}}
     assert "\nservers  n5 becomes a server\n" in meshd("status").out
 
@@ -362,3 +362,31 @@ def test_a_server_whose_meshd_is_stopped_is_not_called_unready(
     cluster = {**FORMED["cluster"], "control_plane_ready": 2}
     daemon.status = {**FORMED, "nodes": nodes, "cluster": cluster}
     assert "control plane 2/3 ready (1 not seen)," in line_of(meshd, "cluster")
+
+
+def test_builds_of_one_version_are_told_apart(meshd: Meshd, daemon: FakeDaemon) -> None:
+    same = {"state": "alive", "software": "meshd 0.2.0", "k3s_version": "v1"}
+    new, *old = ({**one, **same} for one in FORMED["nodes"])
+    daemon.status = {**FORMED, "nodes": [new | {"build": "2026-12-26 08:25:04"}, *old]}
+    assert "meshd 0.2.0 (source of 2026-12-26 08:25:04), k3s v1 on n2\n" in meshd("status").out
+
+
+def test_what_a_new_meshd_has_not_seen_yet_is_not_called_down(
+    meshd: Meshd, daemon: FakeDaemon
+) -> None:
+    other, me, _ = FORMED["nodes"]
+    unheard = {"state": "suspect", "path": None, "since_before": True}
+    daemon.status = {
+        **FORMED,
+        "node": {**FORMED["node"], "phase": "starting"},
+        "cluster": {**FORMED["cluster"], "control_plane_ready": 0, "control_plane_seats": 2},
+        "nodes": [other | unheard, me | {"k3s": "waiting"}],
+    }
+    shown = meshd("status").out
+    assert "control plane 0/2 ready (2 not seen)" in shown
+    assert shown.count("was ready\n") == 2
+
+
+def test_a_worker_that_is_kept_from_the_servers_is_marked(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.status = {**FORMED, "nodes": [FORMED["nodes"][2] | {"barred": True}]}
+    assert "\ncell-1  worker only  " in meshd("status").out

@@ -223,7 +223,7 @@ def test_it_waits_for_the_virtual_address_that_the_next_command_writes_down(
     meshd: Meshd, machine: Machine, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
-    answers = [NO_ADDRESS, NO_ADDRESS, NO_ADDRESS, FORMED]
+    answers = [NO_ADDRESS, NO_ADDRESS, NO_ADDRESS, FORMED, FORMED]
     daemon.status = lambda: answers.pop(0)
     ran = meshd("up", "--config", str(machine.given))
     assert (ran.code, answers) == (0, [])
@@ -290,3 +290,14 @@ def test_it_says_that_it_replaces_a_file_and_restarts_meshd(
         f"to do: replace {machine.placed}, which differs from {machine.given}",
         "to do: restart meshd; k3s keeps running",
     ]
+
+
+def test_it_is_not_ready_before_the_others_know_that_meshd_runs_again(
+    meshd: Meshd, machine: Machine, daemon: FakeDaemon, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("meshd.cli.wait.POLL_INTERVAL_S", 0.0)
+    unlinked = {**FORMED, "nodes": [*FORMED["nodes"][:2], FORMED["nodes"][2] | {"path": None}]}
+    answers = [*[unlinked] * 5, FORMED]
+    daemon.status = lambda: answers.pop(0)
+    ran = meshd("up", "--config", str(machine.given))
+    assert (ran.code, answers) == (0, [])

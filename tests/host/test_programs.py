@@ -8,7 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from meshd.host.programs import module
+import meshd
+from meshd.host.programs import build, module
 
 ROOT = Path(__file__).parent.parent.parent
 TRAP = "import os\nos.write(1, b'a file of this folder ran')\nos._exit(9)\n"
@@ -53,3 +54,18 @@ def test_every_module_is_started_that_way() -> None:
                 if {"sys.executable", "'-m'"} <= {*words}:
                     elsewhere.append(f"{path.relative_to(ROOT)}:{node.lineno}")
     assert [one.partition(":")[0] for one in elsewhere] == ["meshd/host/programs.py"]
+
+
+@pytest.mark.parametrize(
+    ("tree", "told"),
+    [
+        (f"/usr/lib/meshd/{meshd.__version__}-1798273504", "2026-12-26 08:25:04"),
+        ("/usr/lib/meshd/other", None),
+        (f"/home/me/{meshd.__version__}-1798273504", None),
+    ],
+)
+def test_only_a_package_has_a_build(
+    monkeypatch: pytest.MonkeyPatch, tree: str, told: str | None
+) -> None:
+    monkeypatch.setattr(meshd, "__file__", f"{tree}/app/meshd/__init__.py")
+    assert build() == told

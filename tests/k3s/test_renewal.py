@@ -240,3 +240,18 @@ async def test_a_worker_that_hangs_keeps_its_settings_for_all_may_hang_for_one_s
         bench.cluster.apply(order)
         await bench.until(lambda: bench.host.asked >= 30)
     assert (7 in bench.host.replaced) == ends
+
+
+def test_a_restart_is_the_reason_until_the_next_k3s_is_ready_or_late(machine: Machine) -> None:
+    def why(now: float, *, pid: int | None, is_ready: bool = False) -> str:
+        return machine.renewal.under_way(replace(machine.held, pid=pid), now, is_ready=is_ready)
+
+    assert why(0.0, pid=7) == "", "nobody asked for one"
+    machine.settings = "b"
+    reason = machine.why()
+    assert machine.renewal.begin(0.0)
+    assert why(0.5, pid=7, is_ready=True) == ""
+    assert [why(2.0, pid=None), why(9.0, pid=8)] == [reason, reason]
+    assert why(renewal.BACK_S, pid=8) == ""
+    assert why(20.0, pid=8, is_ready=True) == ""
+    assert why(21.0, pid=8) == "", "what goes wrong afterwards was not planned"

@@ -13,6 +13,7 @@ from meshd.node.ingest import EntriesRead
 from meshd.node.orders import Standing
 from meshd.node.repair import ADDRESS_PROTOCOL, CHANGES_PROTOCOL, Care, ready_spares
 from meshd.schema import PROTOCOL_MAX, TURN_MAX, Outlook
+from roles import Wait
 from roles.repair_view import Charter, Deeds, HandOver, Member, Restart, Sight, Swap
 from roles.seats import Succession, change_objection, follow, judge, read_change
 from tests.node import people
@@ -68,6 +69,18 @@ def test_what_repair_waits_for_is_said_once_that_lasts_and_until_it_ends() -> No
     assert server.look(more, 500.0) == [], "it may still come about"
     assert server.look(more, 700.0) == ["MESH-4045"]
     assert server.look(Charter(target=3), 705.0) == []
+
+
+def test_a_wait_that_counts_down_is_no_warning(monkeypatch: pytest.MonkeyPatch) -> None:
+    server, wait = (
+        Server(),
+        Wait("n1 to come back", until=Instant(900.0), then="n4 takes its place"),
+    )
+    monkeypatch.setattr("meshd.node.repair.next_step", lambda *_: wait)
+    assert server.look(Charter(target=3), 900.0) == []
+    wait = Wait("n4 to become a voter in etcd")
+    assert server.look(Charter(target=3), 1000.0) == [], "the next wait has only begun"
+    assert server.look(Charter(target=3), 1600.0) == ["MESH-4045"]
 
 
 def test_who_lost_the_lease_says_nothing_about_the_seats() -> None:

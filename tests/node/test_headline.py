@@ -12,6 +12,7 @@ from meshd.node.health import health_items
 from meshd.schema import LinkState, Outlook
 from meshd.status import Headline, PeerStatus, RepairStatus, Status, _rolls_back
 from roles import Finding
+from roles.repair import to_vote
 from simulations.model.world import World
 from tests.node.test_status import node_in, seats, status_in, world_after
 
@@ -522,3 +523,43 @@ def test_while_the_others_choose_a_leader_the_dead_server_is_named() -> None:
     status = with_servers(status, dead, {"k3s": "unready", "k3s_since_ms": status.at_ms}, {})
     name = next(one.name for one in status.nodes if one.state == "failed")
     assert told(status)[:2] == ("wait", f"{name} does not answer.")
+
+
+def test_a_meshd_that_has_not_looked_yet_says_nothing_of_k3s() -> None:
+    world = world_after.__wrapped__(120.0)
+    (server, *_), _ = seats(world)
+    node = node_in(world, server)
+    node.observed, node.directory.is_early = None, True
+    status = status_in(world, server)
+    assert (status.node.phase, status.node.waiting_for) == ("starting", "meshd's first look at k3s")
+    assert told(status)[:2] == ("wait", f"meshd has just started on {names(world, server)}.")
+    node.directory.is_early = False
+    assert told(status_in(world, server))[1] == f"k3s is not ready on {names(world, server)}."
+
+
+def test_the_server_that_rolls_back_is_not_steady() -> None:
+    world = world_after.__wrapped__(120.0)
+    (server, *_), _ = seats(world)
+    node = node_in(world, server)
+    assert node.phase == "steady"
+    node.observed = msgspec.structs.replace(node.observed, calls="n/1", resetting=1)
+    assert node.phase != "steady"
+    assert node.waiting_for == "the other servers to stop k3s for the roll-back"
+
+
+def test_what_meshd_does_on_purpose_is_named_unless_k3s_has_failed() -> None:
+    status = status_in(world_after(120.0), 0)
+    first, second, _ = [one.name for one in status.nodes if one.role == "control-plane"]
+    due = msgspec.structs.replace(status.cluster, restarts=(second, "n9"), restarts_why="why")
+    upgraded = msgspec.structs.replace(status, cluster=due)
+    restarts = with_servers(upgraded, {"k3s": "starting", "restarting": "why"}, {}, {})
+    assert told(restarts)[:2] == ("wait", f"meshd restarts k3s on {first}.")
+    assert told(restarts)[2].endswith(f"It cannot lose another server. {second} is next.")
+    repair = RepairStatus(
+        by=second, doing=None, waiting_for=to_vote(first), then=None, until_ms=None
+    )
+    repaired = msgspec.structs.replace(status, repair=repair)
+    joins = with_servers(repaired, {"k3s": "starting"}, {}, {})
+    assert told(joins)[:2] == ("wait", f"{first} is becoming a server.")
+    failed = with_servers(repaired, {"k3s": "failed", "restarting": "why"}, {}, {})
+    assert told(failed)[:2] == ("bad", f"k3s is not ready on {first}.")

@@ -276,6 +276,7 @@ def test_a_removed_server_that_is_back_is_promised_no_seat_and_all_say_how_it_ge
     status, advice = status_in(scene.world, here), f"`meshd node remove {name} --undo`"
     assert sorted(scene.servers()) == sorted((here, other))
     assert status.cluster.spares == ()
+    assert [one.name for one in status.nodes if one.barred] == [name]
     assert status.repair is not None
     assert advice in (status.repair.waiting_for or "")
     grown = forecast(node, status, Supposed(control_plane=3))

@@ -218,5 +218,5 @@ def test_a_node_without_a_role_waits_for_nothing_once_there_is_a_plan() -> None:
 def test_the_phase_of_a_node_follows_genesis_and_its_own_wait(
     phase: GenesisPhase, seat: str, waiting: str | None, shown: str
 ) -> None:
-    assert phase_of(genesis(phase), seat=seat, waiting=waiting, has_facts=True) == shown
-    assert phase_of(genesis(phase), seat=seat, waiting=waiting, has_facts=False) == "starting"
+    assert phase_of(genesis(phase), seat=seat, waiting=waiting, has_started=True) == shown
+    assert phase_of(genesis(phase), seat=seat, waiting=waiting, has_started=False) == "starting"

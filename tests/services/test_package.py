@@ -182,6 +182,8 @@ def test_three_machines_form_a_cluster_and_are_upgraded_in_turn(package: Path) -
             one.say("dpkg --install /root/meshd.deb")
             one.wait_for("meshd wait --for ready --timeout 10s")
         assert [one.say(K3S) for one in three] == before
+        (build,) = {one["build"] for one in json.loads(_status(three[0]))["nodes"]}
+        assert build is not None
 
 
 def _status(machine: Machine) -> str:
