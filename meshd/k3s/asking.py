@@ -301,7 +301,7 @@ def not_ready(answer: Reply) -> str:
     text = answer.text
     if _ETCD_CHECK.search(text) or "apiserver not ready" in text or "MemberList" in text:
         return _ETCD_STARTS
-    if _FAILED_CHECK.search(text):
+    if _FAILED_CHECK.search(text) or "before all known HTTP paths" in text:
         return API_STARTS
     if '"starting"' in text:
         return _STARTS

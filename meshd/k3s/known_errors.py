@@ -59,15 +59,19 @@ _HOPELESS = {
     ),
 }
 _PASSING = {
-    r"too many learner members in cluster": (
+    # Not etcd's own lines: they are about others that ask, and it repeats old ones as it starts.
+    r"etcdserver: too many learner members in cluster": (
         "another server is joining etcd, they join one at a time"
     ),
-    r"etcdserver: unhealthy cluster": "etcd admits a new member only once its others are healthy",
+    r"^(?!.*rejecting member).*etcdserver: unhealthy cluster": (
+        "etcd admits a new member only once its others are healthy"
+    ),
     # On a worker that port is k3s' own balancer. On a server it does not have these paths.
     r"https://127\.0\.0\.1:6444/(?:cacerts|v1-k3s/).*(?:connection reset|deadline exceeded|EOF)": (
         "k3s here reaches no server"
     ),
-    r"[Gg]et \\?\"(https://[^/\"\\]+)"
+    # The cause follows the address, which may have `timeout=` in it.
+    r"[Gg]et \\?\"(https://[^/\"\\]+)(?:[/\\][^\"]*)?\""
     r".*(connection refused|no route to host|timeout|deadline exceeded|EOF)": (
         "{0} does not answer: {1}"
     ),

@@ -109,12 +109,21 @@ def _state(seen: Seen) -> tuple[K3sState, str | None]:
         return "ready", None if seen.obstacle is None else seen.obstacle.text
     if seen.obstacle is not None:
         return "failed" if seen.obstacle.fails else "waiting", seen.obstacle.text
+    trouble = _trouble(seen)
+    # A database is made only once etcd has let the server in.
+    if trouble is not None and not (seen.has_database and trouble[1].endswith(STALE_MEMBER)):
+        return trouble
+    words = f", for over two minutes; it last said: {seen.silence}" if seen.silence else ""
+    return "starting", f"{missing}{words}"
+
+
+def _trouble(seen: Seen) -> tuple[K3sState, str] | None:
+    """Return why the k3s that runs, or those before it, got nowhere."""
     if seen.loops and seen.held.last_exit is not None:
         return _after_exit(seen, seen.held.last_exit)
     if seen.complaint is not None:
         return "failed" if seen.complaint.fails else "starting", seen.complaint.text
-    words = f", for over two minutes; it last said: {seen.silence}" if seen.silence else ""
-    return "starting", f"{missing}{words}"
+    return None
 
 
 def _state_without_k3s(seen: Seen) -> tuple[K3sState, str]:

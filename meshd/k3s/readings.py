@@ -11,7 +11,7 @@ import trio
 from meshd.events import ClusterOrder
 from meshd.k3s.agent_api import AgentApi
 from meshd.k3s.api import NO_NODE, Listed, ServerApi, ServerReading
-from meshd.k3s.known_errors import complaint_in
+from meshd.k3s.known_errors import complaint_in, tells_of_progress
 from meshd.k3s.pace import Pace
 from meshd.k3s.paths import K3sPaths
 from meshd.k3s.promotion import promote
@@ -153,10 +153,12 @@ class Watch:
             self._server = ServerApi(self._paths, {"server": server, "node": node})
 
     def listen(self, lines: Iterable[str], now: float) -> None:
-        """Take note of what k3s wrote."""
-        complaint = complaint_in(lines)
-        if complaint is not None:
-            self._complaint = complaint, now
+        """Take note of what k3s wrote. What only held it up is over once it gets further."""
+        for line in lines:
+            if (complaint := complaint_in([line])) is not None:
+                self._complaint = complaint, now
+            elif self._complaint and not self._complaint[0].fails and tells_of_progress([line]):
+                self._complaint = None
 
     def complaint(self, now: float) -> Wait | None:
         """Return what k3s complained about lately."""

@@ -429,6 +429,16 @@ def test_the_uid_once_read_is_kept_while_k3s_is_away() -> None:
     assert said(server=ServerReading(obstacle="k3s is starting")).kube_system_uid == "u"
 
 
+def test_a_server_that_etcd_has_let_in_again_has_not_failed() -> None:
+    starts = {"server": ServerReading(obstacle=STAGES[1]), "has_database": True}
+    line = 'level=error msg="etcd cluster join failed: duplicate node name found"'
+    ended = replace(SEEN.held, last_exit=Exit(code=0, signal=None, lines=(line,)))
+    for before in ({"complaint": Wait(STALE_MEMBER, fails=True)}, {"loops": True, "held": ended}):
+        found = said(**starts, **before)
+        assert (found.state, found.waiting_for) == ("starting", STAGES[1])
+        assert said(**starts | {"has_database": False}, **before).state == "failed"
+
+
 def test_a_server_of_a_formed_cluster_says_that_its_database_is_lost() -> None:
     stale = Wait(STALE_MEMBER, fails=True)
     lost = {"held": IDLE, "server": None, "has_database": False}

@@ -1,5 +1,7 @@
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from meshd.k3s.known_errors import (
@@ -9,6 +11,8 @@ from meshd.k3s.known_errors import (
     redacted,
     tells_of_progress,
 )
+from meshd.k3s.readings import Watch
+from tests.k3s.bench import k3s_paths
 
 HOPELESS = {
     "belongs to another cluster": (
@@ -165,3 +169,36 @@ def test_the_agents_own_balancer_is_not_named_as_a_server() -> None:
         'failed to get CA certs: Get \\"https://127.0.0.1:6444/cacerts\\": EOF"'
     )
     assert complaint_in([line]).text == "k3s here reaches no server"
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        (
+            r'"Failed to watch" err="Get \"https://127.0.0.1:6444/api/v1/nodes?timeout=15m0s\": '
+            r'context canceled"'
+        ),
+        (
+            '{"msg":"Validation on configuration change failed","shouldApplyV3":false,'
+            '"error":"membership: too many learner members in cluster"}'
+        ),
+        (
+            '{"msg":"rejecting member add request; local member has not been connected to all peers",'
+            '"error":"etcdserver: unhealthy cluster"}'
+        ),
+    ],
+    ids=["a timeout that is asked for", "etcd reads its log again", "another is refused"],
+)
+def test_what_does_not_hold_this_k3s_up_is_no_complaint(line: str) -> None:
+    assert complaint_in([line]) is None
+
+
+def test_what_held_k3s_up_is_over_once_it_gets_further(tmp_path: Path) -> None:
+    watch = Watch(k3s_paths(tmp_path), "n1", vip_lease_s=5.0)
+    further = 'level=info msg="ETCD server is now running"'
+    watch.listen([further, PASSING["one at a time"]], 0.0)
+    assert watch.complaint(1.0) is not None
+    watch.listen([further], 2.0)
+    assert watch.complaint(3.0) is None
+    watch.listen(["no space left on device", further], 4.0)
+    assert watch.complaint(5.0) is not None, "that does not pass"
