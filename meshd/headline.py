@@ -119,9 +119,8 @@ def _headline_of(status: Status) -> Headline:
         return _bad(
             title, "The other machines no longer let it in. The error below says what to do."
         )
-    if (status.node.phase, status.genesis.phase) == ("starting", "formed"):
-        title = f"meshd has just started on {status.node.name}."
-        return _wait(title, "Within seconds it knows how k3s and the other machines are.")
+    if (unseen := _not_looked_yet(status)) is not None:
+        return unseen
     # A large site may be silent while the servers work: then this machine is on the right side.
     goes_on = any(one.is_silent and not one.is_needed for one in sites_in(status).values())
     if others > 1 and 2 * hears < others and not goes_on:
@@ -130,6 +129,18 @@ def _headline_of(status: Status) -> Headline:
     if status.genesis.phase != "formed":
         return _forming(status, nodes, gone)
     return _rolling_back(status, nodes) or _formed(status, nodes, gone)
+
+
+def _not_looked_yet(status: Status) -> Headline | None:
+    """Say where meshd has just started, unless there is an error all the same."""
+    if status.genesis.phase != "formed" or _first_error(status) is not None:
+        return None
+    if status.node.phase == "starting":
+        title = f"meshd has just started on {status.node.name}."
+        return _wait(title, "Within seconds it knows how k3s and the other machines are.")
+    if back := [one for one in status.nodes if one.k3s_unseen and one.path != "self"]:
+        return _wait(f"{_names(back)} {_are(back)} back.", "Within seconds it is clear how k3s is.")
+    return None
 
 
 def _rolling_back(status: Status, nodes: Sequence[PeerStatus]) -> Headline | None:
@@ -149,6 +160,9 @@ def _forming(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerSta
     if first in [one.name for one in gone]:
         title = f"{first} was to start the cluster, and is not heard."
         return _bad(title, "If it stays away, the others start again without it.")
+    if first is None and (running := [one for one in here if one.k3s == "ready"]):
+        title = f"k3s already runs on {_names(running)}."
+        return _wait(title, f"{status.node.name} does not know their cluster yet.")
     if first is None:
         voters = [one for one in here if one.may_vote]
         which = _count(len(voters), "machine") + ("" if voters == here else " with a vote")
@@ -180,7 +194,7 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
         else:
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
-            works += _promise(status, [one for one in lost if one in servers])
+            works += _promise(status, [one for one in lost if one in servers]) if lost else ""
         works += "" if lost or stopped else "".join(f" {text}" for text in _next_restart(status))
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
@@ -196,7 +210,9 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
 
 
 def _promise(status: Status, lost: Sequence[PeerStatus]) -> str:
-    """Say that a lost server is replaced, until the count begins: Kubernetes must miss it, too."""
+    """Say that a lost server is replaced, before and after the count that says it, too."""
+    if coming := [one for one in status.nodes if status.repair and status.repair.seats(one.name)]:
+        return f" {coming[0].name} is becoming a server."
     if len(lost) != 1 or not status.cluster.spares or _is_at_work(status):
         return ""
     return " If it stays away, a worker takes its place."
@@ -315,7 +331,7 @@ def _next_restart(status: Status) -> Iterator[str]:
     """Yield only which machine is next while one has its turn: the reason was told before."""
     if not any(one.restarting for one in status.nodes):
         yield from _restarts(status)
-    elif status.cluster.restarts:
+    elif status.cluster.restarts and not (status.repair and status.repair.until_ms):
         yield f"{status.cluster.restarts[0]} is next."
 
 
@@ -354,7 +370,7 @@ def _not_ready(status: Status, late: Sequence[PeerStatus], age_s: float) -> Head
     lacks_databases = any(one.code == "MESH-3319" for one in status.health)
     starts = all(one.k3s in ("absent", "waiting", "starting") for one in late)
     if starts and age_s < STARTS_S and not lacks_databases:
-        until = "Nothing can be changed until enough servers are ready."
+        until = "kubectl may fail until enough servers are ready."
         return _wait(f"k3s is not ready yet on {names}.", answers if _serving(status) else until)
     if age_s < SETTLES_S:
         return _wait(f"k3s does not answer on {names}.", _SETTLED)

@@ -56,6 +56,9 @@ API_VERSION = "meshd/v1"
 
 _NEWS_MS = 30_000
 
+FIRST_WORD_S = 4.0
+"""For a machine that has come to link with this one and look at its k3s. They took up to 2 s."""
+
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What the token and the configuration say."""
@@ -146,6 +149,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     software: str | None = None  # Its meshd: "meshd 0.2.0".
     k3s_version: str | None = None  # That runs there; another one may be installed by now.
     may_vote: bool = False  # Its token and role give it a vote, so it counts towards `nodes_max`.
+    k3s_unseen: bool = False  # It was ready, and meshd there has not looked since it started.
     barred: bool = False  # A worker that is to have no seat: `meshd node remove` named it.
     restarting: str | None = None  # Why meshd restarts its k3s, until that is ready again.
     build: str | None = None  # Of its meshd, if that is from a package: "2026-12-26 08:25:04".
@@ -270,7 +274,7 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
             epoch=node.standing.succession.newest,
             root=state.root.hex() if state.root and own.k3s and own.k3s.cluster_id else None,
         ),
-        cluster=_cluster(node, present, vip),
+        cluster=_cluster(node, present, vip, now),
         vip=VipStatus(
             address=vip.address, holder=vip.holder, answers=vip.answers, problem=vip.problem
         ),
@@ -313,9 +317,7 @@ def _peer(
 ) -> PeerStatus:
     mine = known.node == node.me
     record, facts = known.k3s, known.facts
-    k3s = record.shown if record is not None else "absent"
-    if mine and node.observed is None and k3s == "ready":
-        k3s = "waiting"  # The record is from an earlier life; nobody has looked since.
+    k3s, is_unseen = _k3s_of(node, known, now)
     text, on = (record.waiting_for, record.waiting_on) if record is not None else (None, ())
     if mine:
         text, on = (node.wait.text, node.wait.on) if node.wait is not None else (None, ())
@@ -326,7 +328,7 @@ def _peer(
         id=known.node,
         name=known.name,
         role=role,
-        state="left" if successor is not None else node.directory.state_of(known, present),
+        state="left" if successor is not None else _state_of(node, known, present, now),
         path="relay" if way else known.path,
         relay=" > ".join(map(node.directory.name, way)) if way else None,
         rtt_ms=round(known.rtt_ms, 2) if known.rtt_ms is not None else None,
@@ -340,7 +342,8 @@ def _peer(
         carries=carried[known.node],
         since_ms=known.since_ms(now),
         since_before=not known.was_alive and known.node not in present,
-        k3s_since_ms=_k3s_since_ms(record),
+        k3s_since_ms=_k3s_since_ms(record) if record is None or record.shown == k3s else None,
+        k3s_unseen=is_unseen,
         waiting_on=on,
         removed=known.node not in present
         and was_taken_out(node.directory, servers_of(node), known),
@@ -353,6 +356,31 @@ def _peer(
         build=(facts.build or None) if facts is not None else None,
         site=known.location.site or msgspec.UNSET,
     )
+
+
+def _is_news(known: Known, now: Moment) -> bool:
+    """Whether a machine has been in its state for a moment only."""
+    return known.since is None or now.at - known.since[1].at < FIRST_WORD_S
+
+
+def _state_of(node: Node, known: Known, present: frozenset[NodeId], now: Moment) -> LinkState:
+    """Return how a machine is. Others may tell of a new one before anybody has a link to it."""
+    state = node.directory.state_of(known, present)
+    is_new = not known.was_alive and (known.k3s is None or not known.k3s.cluster_id)
+    return "suspect" if state == "failed" and is_new and _is_news(known, now) else state
+
+
+def _k3s_of(node: Node, known: Known, now: Moment) -> tuple[K3sShown, bool]:
+    """Return how a machine's k3s is, and whether nobody has looked since it was ready."""
+    if known.k3s is None or known.k3s.shown != "ready":
+        return known.k3s.shown if known.k3s is not None else "absent", False
+    if known.node == node.me:
+        is_unseen = node.observed is None
+    else:
+        is_here = known.since is not None and known.since[0] == "alive"
+        is_unseen = is_here and known.was_away and _is_news(known, now)
+    is_new_server = known.k3s.seat == "worker" and known.node in servers_of(node)
+    return "waiting" if is_unseen or is_new_server else "ready", is_unseen
 
 
 def _k3s_since_ms(record: K3sRecord | None) -> int | None:
@@ -425,7 +453,9 @@ def vip_of(node: Node) -> VirtualAddress:
     return see_vip(node.directory, node.standing, node.vip, node.observed)
 
 
-def _cluster(node: Node, present: frozenset[NodeId], vip: VirtualAddress) -> ClusterStatus:
+def _cluster(
+    node: Node, present: frozenset[NodeId], vip: VirtualAddress, now: Moment
+) -> ClusterStatus:
     servers, plan = living_servers(node), node.standing.plan
     # What the ledger holds of the others may be from before this node started.
     fresh = present if node.observed is not None else present - {node.me}
@@ -442,7 +472,9 @@ def _cluster(node: Node, present: frozenset[NodeId], vip: VirtualAddress) -> Clu
     return ClusterStatus(
         endpoint=endpoint,
         servers=tuple(known.node_ip for known in servers if known.node_ip is not None),
-        control_plane_ready=sum(record.shown == "ready" for record in records),
+        control_plane_ready=sum(
+            _k3s_of(node, one, now)[0] == "ready" for one in servers if one.node in fresh
+        ),
         control_plane_seats=len(plan.seats) if plan is not None else None,
         nodes_ready=max(counts, default=None),
         k3s_version=next((one for one in versions if one), None),

@@ -96,14 +96,14 @@ def _summary(content: Json, *, wide: bool) -> str:
         lines.append(("waiting", cell(node["waiting_for"])))
     ready = f"control plane {cluster['control_plane_ready']}/{seats_in(content)} ready"
     servers = [one for one in content["nodes"] if one["role"] == "control-plane"]
-    if unseen := sum(_is_unseen(content, one) for one in servers):
+    if unseen := sum(map(_is_unseen, servers)):
         ready += f" ({unseen} not seen)"
     if (cluster.get("control_plane_wanted") or 0) > seats_in(content):
         ready += f" ({cluster['control_plane_wanted']} wanted)"
     if cluster["nodes_ready"] is not None:
         count = cluster["nodes_ready"] and _ready(cluster["nodes_ready"], content["nodes"])
         ready += f", {count} node{'s' * (count != 1)} ready"
-    nowhere = "no server answers" if content["genesis"]["phase"] == "formed" else "not there yet"
+    nowhere = "no server is ready" if content["genesis"]["phase"] == "formed" else "not there yet"
     endpoint = cell(cluster["endpoint"]) if cluster["endpoint"] else nowhere
     k3s = f"   {cell(cluster['k3s_version'])}" if cluster.get("k3s_version") else ""
     lines.append(("cluster", f"{endpoint}   {ready}{k3s}"))
@@ -128,12 +128,11 @@ def is_gone(node: Json) -> bool:
     return bool(node.get("removed") or node.get("replaced_by"))
 
 
-def _is_unseen(content: Json, node: Json) -> bool:
-    """Whether k3s may well work on a machine: meshd there is stopped, or meshd here is new."""
-    if node["path"] == "self":
-        return bool(content["node"]["phase"] == "starting" and node["k3s"] == "waiting")
-    is_awaited = node["state"] == "suspect" and bool(node.get("since_before"))
-    return is_awaited or (node["state"] == "left" and not is_gone(node))
+def _is_unseen(node: Json) -> bool:
+    """Whether k3s may well work on a machine: a meshd is stopped, or has just started."""
+    is_awaited = node["state"] == "suspect" and node.get("since_before")
+    is_stopped = node["state"] == "left" and not is_gone(node)
+    return bool(is_awaited or is_stopped or node.get("k3s_unseen"))
 
 
 def _ready(counted: int, nodes: list[Json]) -> int:
@@ -244,8 +243,7 @@ def _nodes(content: Json, *, wide: bool) -> str:
         gone = unheard or node["state"] in ("failed", "left")  # What it said may no longer be true.
         k3s = "not started" if node["k3s"] == "absent" else node["k3s"]
         k3s = f"was {k3s}" if gone else _lasting(content, k3s, node["k3s_since_ms"])
-        is_new = node["path"] == "self" and _is_unseen(content, node)
-        row += [node["node_ip"], "was ready" if is_new else k3s]
+        row += [node["node_ip"], "was ready" if node.get("k3s_unseen") else k3s]
         rows.append([*row, node["id"], node["waiting_for"]] if wide else row)
     return table(head, rows)
 

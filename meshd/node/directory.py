@@ -46,7 +46,16 @@ class _Changes:
 _REACH = frozenset({"connected", "link", "is_unheard", "neighbours"})
 _LINKS = _REACH | {"path", "relays", "lan", "is_silent", "rtt_ms"}
 _ASIDE = frozenset(
-    {"_changes", "_candidate", "since", "was_alive", "clock_epoch_ms", "neighbours", "rtt_ms"}
+    {
+        "_changes",
+        "_candidate",
+        "since",
+        "was_away",
+        "was_alive",
+        "clock_epoch_ms",
+        "neighbours",
+        "rtt_ms",
+    }
 )
 """Attributes that affect no order, except through the others."""
 
@@ -81,6 +90,7 @@ class Known:
     ways: tuple[Way, ...] = ()  # That lead there through other members, best first.
     is_silent: bool = False  # Its heartbeats stopped, and nothing newer of it came another way.
     since: tuple[LinkState, Moment] | None = None  # How it is doing, and since when.
+    was_away: bool = False  # The state before that was `failed` or `left`.
     was_alive: bool = False  # It was seen so since this daemon started.
     rtt_ms: float | None = None
     clock_epoch_ms: int | None = None  # Its wall clock when CLOCK_BOOTTIME here was 0.

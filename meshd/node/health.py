@@ -352,7 +352,7 @@ def settings_apart(directory: Directory, plan: ClusterPlan | None) -> Iterator[F
         return
     found: dict[str, list[NodeId]] = {}
     for node, record in records.items():
-        if record is not None and record.settings:
+        if record is not None and record.settings and record.seat != "worker":  # Or it is new.
             found.setdefault(str(record.settings), []).append(node)
     if len(found) < 2:
         return

@@ -126,6 +126,7 @@ class EntriesRead:
         for known in self.directory:
             state = self.directory.state_of(known, present)
             if known.since is None or known.since[0] != state:
+                known.was_away = known.since is not None and known.since[0] in ("failed", "left")
                 known.since = state, now
                 known.was_alive |= state == "alive"
         return present

@@ -471,7 +471,12 @@ def reset_health(directory: Directory, standing: Standing) -> Iterator[Finding]:
                 f"{_survivors(directory, succession)}",
             )
         if record.resetting > succession.newest:
-            message = f"etcd's membership is being reset on {known.name}"
+            what = (
+                "a snapshot is being restored"
+                if record.calls
+                else "etcd's membership is being reset"
+            )
+            message = f"{what} on {known.name}"
             yield Finding(code="MESH-4031", severity="warning", text=message)
 
 

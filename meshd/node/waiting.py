@@ -236,7 +236,7 @@ def service_health(
         return ()
     heard = heard_servers(directory, standing.plan)
     if 2 * len(heard) > len(standing.plan.seats) and not any(one.endpoint for one in heard):
-        text = "the Kubernetes API answers on no server"
+        text = "the Kubernetes API is ready on no server"
         if caller := next((one for one in heard if one.k3s and one.k3s.calls), None):
             text += f" while {caller.name} takes the cluster back to a snapshot"
             return (Finding(code="MESH-6032", text=text, fix="wait until that is done"),)
@@ -355,7 +355,7 @@ def _cause(address: str, scene: _Scene, *, asked_here: bool) -> Finding | str:
         there = f"{len(scene.heard)} of {scene.seats} servers here"
         return f"is out of reach: {there}"  # MESH-3305 names the missing ones.
     if not any(one.endpoint for one in scene.heard):
-        return "does not answer: no server's API does"  # So does MESH-6032.
+        return "does not answer: no server's API is ready"  # So does MESH-6032.
     if scene.carriers and scene.trouble != "foreign":
         holder = scene.holder or scene.carriers[0]
         if not (scene.trouble or scene.silent):  # The holder may have died a moment ago.

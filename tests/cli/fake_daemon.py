@@ -17,6 +17,7 @@ Json = dict[str, Any]
 _NODE: Json = {
     **dict.fromkeys(("relay", "waiting_for", "hostname", "replaced_by")),
     **dict.fromkeys(("removed", "was_server", "lan", "since_before", "barred"), False),
+    "k3s_unseen": False,
     **dict.fromkeys(("software", "k3s_version", "build", "restarting")),
     "carries": 0,
     "may_vote": True,

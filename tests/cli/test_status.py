@@ -380,7 +380,7 @@ def test_what_a_new_meshd_has_not_seen_yet_is_not_called_down(
         **FORMED,
         "node": {**FORMED["node"], "phase": "starting"},
         "cluster": {**FORMED["cluster"], "control_plane_ready": 0, "control_plane_seats": 2},
-        "nodes": [other | unheard, me | {"k3s": "waiting"}],
+        "nodes": [other | unheard, me | {"k3s": "waiting", "k3s_unseen": True}],
     }
     shown = meshd("status").out
     assert "control plane 0/2 ready (2 not seen)" in shown

@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 import pytest
 
+from ledger import NodeId
 from meshd.explain import Given, explain
 from meshd.forecast import Supposed, forecast
 from meshd.headline import headline_of, spoken
@@ -339,7 +340,7 @@ def test_servers_that_start_together_need_nobody_for_two_minutes() -> None:
 
     tone, title, detail = told(with_servers(status, *[starting(30)] * 3))
     assert (tone, title.startswith("k3s is not ready yet on ")) == ("wait", True)
-    assert detail == "Nothing can be changed until enough servers are ready."
+    assert detail == "kubectl may fail until enough servers are ready."
     tone, title, _ = told(with_servers(status, *[starting(130)] * 3))
     assert (tone, title.startswith("The cluster is stalled")) == ("bad", True)
     # After a roll-back etcd has one member, so one server that is ready takes writes.
@@ -563,3 +564,44 @@ def test_what_meshd_does_on_purpose_is_named_unless_k3s_has_failed() -> None:
     assert told(joins)[:2] == ("wait", f"{first} is becoming a server.")
     failed = with_servers(repaired, {"k3s": "failed", "restarting": "why"}, {}, {})
     assert told(failed)[:2] == ("bad", f"k3s is not ready on {first}.")
+
+
+@pytest.mark.parametrize("role", ["server", "worker"])
+def test_a_machine_that_is_switched_on_is_not_ready_by_what_it_said_before(role: str) -> None:
+    world = world_after.__wrapped__(120.0)
+    (server, here, _), (worker, _) = seats(world)
+    back = server if role == "server" else worker
+    down(world, back)
+    node = node_in(world, here)
+    known = node.directory[world.machines[back].node]
+    known.connected, known.link = True, "alive"
+    node._view.meet(world.machines[here].moment(world.timeline.now))
+    status = status_in(world, here)
+    assert told(status)[:2] == ("wait", f"{names(world, back)} is back.")
+    assert status.cluster.control_plane_ready == (2 if role == "server" else 3)
+
+
+def test_a_worker_that_gets_a_seat_is_no_ready_server_yet() -> None:
+    world = world_after.__wrapped__(120.0)
+    (new, here, _), _ = seats(world)
+    known = node_in(world, here).directory[world.machines[new].node]
+    known.k3s = msgspec.structs.replace(known.k3s, seat="worker", settings="a worker's")
+    mine = node_in(world, here).directory[world.machines[here].node]
+    mine.k3s = msgspec.structs.replace(mine.k3s, settings="a server's")
+    status = status_in(world, here)
+    assert (status.cluster.control_plane_ready, status.health) == (2, ())
+
+
+def test_a_new_machine_that_others_tell_of_first_is_not_called_off() -> None:
+    world = world_after.__wrapped__(120.0)
+    node = node_in(world, 0)
+    node.directory[NodeId("12D3KooWNew")].facts = node.facts
+    node._view.meet(world.machines[0].moment(world.timeline.now))
+    assert told(status_in(world, 0))[1].endswith(" is not heard yet.")
+
+
+def test_a_machine_that_finds_a_running_cluster_does_not_speak_of_a_vote() -> None:
+    status = status_in(world_after(20.0, machines=2), 0)
+    me, other = sorted(status.nodes, key=lambda one: one.path != "self")
+    found = msgspec.structs.replace(status, nodes=(me, msgspec.structs.replace(other, k3s="ready")))
+    assert told(found)[:2] == ("wait", f"k3s already runs on {other.name}.")

@@ -190,7 +190,7 @@ def test_a_cluster_whose_api_answers_nowhere_is_in_error_with_or_without_an_addr
     for standing in (FORMED, bare):
         (item,) = service_health(everybody, standing, None, FINE)
         assert (item.code, item.severity) == ("MESH-6032", "error")
-        assert "answers on no server (n0: k3s ended with code 1; n1:" in item.text
+        assert "is ready on no server (n0: k3s ended with code 1; n1:" in item.text
     assert service_health(everybody, Standing(), None, None) == ()
 
 

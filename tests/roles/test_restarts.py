@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 import pytest
 
+from roles import Wait, repair
 from roles.repair import DAY_S, LATE_S, can_afford
 from tests.roles.seats_world import TICK_S, calm
 
@@ -62,3 +63,20 @@ def test_the_wait_for_a_restart_does_not_single_out_a_server_that_was_not_restar
         if name in ("n0", "n1", "n2"):
             assert world.done[-1] == f"restarted {name}"
     assert "the servers" in said
+
+
+def test_a_restart_that_is_counted_down_to_comes_then(monkeypatch: pytest.MonkeyPatch) -> None:
+    counted, restart = [], repair.restart
+
+    def watched(view, now, *, comes):
+        for step in restart(view, now, comes=comes):
+            if isinstance(step, Wait) and step.until is not None:
+                counted.append(view.me in view.restarts)
+            yield step
+
+    monkeypatch.setattr(repair, "restart", watched)
+    world = calm(servers=3)
+    for machine in world.machines[:3]:
+        machine.restart = "its settings changed"
+    world.run(600.0)
+    assert {*counted} == {True}, "only the server that restarts knows when"
