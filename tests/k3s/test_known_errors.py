@@ -183,8 +183,8 @@ def test_the_agents_own_balancer_is_not_named_as_a_server() -> None:
             '"error":"membership: too many learner members in cluster"}'
         ),
         (
-            '{"msg":"rejecting member add request; local member has not been connected to all peers",'
-            '"error":"etcdserver: unhealthy cluster"}'
+            '{"msg":"rejecting member add request; local member has not been connected to all '
+            'peers","error":"etcdserver: unhealthy cluster"}'
         ),
     ],
     ids=["a timeout that is asked for", "etcd reads its log again", "another is refused"],
