@@ -5,7 +5,8 @@ from __future__ import annotations
 from http import HTTPStatus
 
 from meshd.k3s.api import NO_NODE, is_ready
-from meshd.k3s.asking import Client, get, not_ready, trusting
+from meshd.k3s.asking import DEAF, STAGES, Client, get, not_ready, trusting
+from meshd.k3s.known_errors import NO_SERVER
 from meshd.k3s.pace import Pace
 from meshd.k3s.paths import AGENT_PORT, K3sPaths
 
@@ -42,9 +43,10 @@ class AgentApi:
         assert self._client is not None
         answer = await get(self._client, f"/api/v1/nodes/{node_name}", pace=self.pace)
         if isinstance(answer, str):
-            return answer
+            return NO_SERVER if answer == DEAF else answer  # The balancer drops such a request.
         if answer.status == HTTPStatus.NOT_FOUND:
             return NO_NODE
         if answer.status != HTTPStatus.OK:
-            return not_ready(answer)
+            said = not_ready(answer)
+            return "the server that k3s here asks is not ready" if said in STAGES else said
         return None if is_ready(answer.json()) else "its Node is not Ready yet"

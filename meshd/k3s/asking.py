@@ -22,11 +22,11 @@ from meshd.k3s.pace import ANSWER_S, Pace
 
 NO_CERTIFICATES = "k3s is making its certificates"
 API_STARTS = "its API server is starting"
-_DEAF = "k3s does not listen yet"
+DEAF = "k3s does not listen yet"
 _STARTS = "k3s is starting"
 _ETCD_STARTS = "its API server waits for etcd"
 _CONTROLLERS_START = "k3s' controllers are starting"
-STAGES = (NO_CERTIFICATES, _DEAF, _STARTS, _ETCD_STARTS, API_STARTS, _CONTROLLERS_START)
+STAGES = (NO_CERTIFICATES, DEAF, _STARTS, _ETCD_STARTS, API_STARTS, _CONTROLLERS_START)
 """What is said of a server that starts, in the order in which it passes them."""
 
 HTTPS_PORT = 443
@@ -280,7 +280,7 @@ async def get(
     except NotReached as error:
         if is_caused_by(error, ssl.SSLCertVerificationError):
             return f"a program other than this k3s answers at {client.base}"
-        return _DEAF
+        return DEAF
     except NoAnswer:
         return "k3s closed the connection"
 

@@ -23,6 +23,8 @@ TAKEN_FOR_ANOTHER = (
 
 # Text of k3s as a regular expression, and a sentence with its groups. More specific first: a line
 # about the wrong authority also says "failed to get CA certs".
+NO_SERVER = "k3s here reaches no server"
+
 _HOPELESS = {
     r"token CA hash does not match": (
         "the server that answered belongs to another cluster: its CA is not the planned one"
@@ -68,7 +70,7 @@ _PASSING = {
     ),
     # On a worker that port is k3s' own balancer. On a server it does not have these paths.
     r"https://127\.0\.0\.1:6444/(?:cacerts|v1-k3s/).*(?:connection reset|deadline exceeded|EOF)": (
-        "k3s here reaches no server"
+        NO_SERVER
     ),
     # The cause follows the address, which may have `timeout=` in it.
     r"[Gg]et \\?\"(https://[^/\"\\]+)(?:[/\\][^\"]*)?\""

@@ -237,13 +237,21 @@ async def test_a_worker_is_ready_when_its_own_node_is(paths: K3sPaths, api: Fake
     del api.nodes["n4-dddddddd"]
     assert await agent.obstacle("n4-dddddddd") == "its Node does not exist"
     api.stage = "supervisor"
-    assert await agent.obstacle("n4-dddddddd") == "its API server waits for etcd"
+    assert await agent.obstacle("n4-dddddddd") == "the server that k3s here asks is not ready"
     await agent.close()
 
 
 async def test_a_worker_without_certificate_waits_for_a_server(tmp_path: Path) -> None:
     agent = AgentApi(K3sPaths(data_dir=tmp_path))
     assert await agent.obstacle("n4-dddddddd") == "k3s has no certificate from a server yet"
+
+
+async def test_a_worker_whose_balancer_is_silent_reaches_no_server(
+    paths: K3sPaths, api: FakeApi
+) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as closed:
+        port = closed.getsockname()[1]
+    assert await AgentApi(paths, port=port).obstacle("w1") == "k3s here reaches no server"
 
 
 async def test_the_vip_answers_only_as_a_server_of_this_cluster(
