@@ -139,7 +139,8 @@ def _not_looked_yet(status: Status) -> Headline | None:
         title = f"meshd has just started on {status.node.name}."
         return _wait(title, "Within seconds it knows how k3s and the other machines are.")
     if back := [one for one in status.nodes if one.k3s_unseen and one.path != "self"]:
-        return _wait(f"{_names(back)} {_are(back)} back.", "Within seconds it is clear how k3s is.")
+        title = f"{_names(back)} {_are(back)} back."
+        return _wait(title, "Within seconds it is clear whether k3s runs there.")
     return None
 
 
@@ -195,7 +196,8 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
             works += _promise(status, [one for one in lost if one in servers]) if lost else ""
-        works += "" if lost or stopped else "".join(f" {text}" for text in _next_restart(status))
+        if not (lost or stopped):
+            works += "".join(f" {text}" for text in _further_restarts(status))
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
@@ -321,18 +323,18 @@ def _besides(
 
 
 def _restarts(status: Status) -> Iterator[str]:
-    if status.cluster.restarts:
-        names = list(status.cluster.restarts)
-        turn = "" if len(names) == 1 else f", then on {_listed(names[1:])}"
-        yield f"k3s will be restarted on {names[0]}{turn}: {status.cluster.restarts_why}."
+    """Yield the restarts to come. Their order follows the Lease, so none is promised."""
+    if names := sorted(status.cluster.restarts):
+        turn = "" if len(names) == 1 else ", one at a time"
+        yield f"k3s will be restarted on {_listed(names)}{turn}: {status.cluster.restarts_why}."
 
 
-def _next_restart(status: Status) -> Iterator[str]:
-    """Yield only which machine is next while one has its turn: the reason was told before."""
+def _further_restarts(status: Status) -> Iterator[str]:
+    """Yield only which machines follow while one has its turn: the reason was told before."""
     if not any(one.restarting for one in status.nodes):
         yield from _restarts(status)
-    elif status.cluster.restarts and not (status.repair and status.repair.until_ms):
-        yield f"{status.cluster.restarts[0]} is next."
+    elif status.cluster.restarts:
+        yield f"Still to come: {_listed(sorted(status.cluster.restarts))}."
 
 
 def _stuck(

@@ -472,12 +472,9 @@ def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart 
     then = f"k3s on {first.node_name} is restarted"
     if late := [seat for seat in living if not view.steady(seat, now)]:
         down = [seat for seat in late if seat.node not in view.working]
-        is_open = down or first.node != view.me  # Another watches anew once it has the Lease.
-        since = None if is_open else max(view.working[seat.node] for seat in late)
-        until = None if since is None else Instant(since + view.patience.steady_s)
         named = down or late  # A server that has just taken the Lease has watched none for long.
         who = named[0].node_name if len(named) == 1 else "the servers"
-        yield Wait(f"{who} to work steadily", until=until, then=then)
+        yield Wait(f"{who} to work steadily", then=then)
     if can_afford(
         members=len(view.members),
         working=len(living),

@@ -91,12 +91,12 @@ def _care(node: Node, given: Given) -> Cause:
 
 
 def _restarts(node: Node) -> Iterator[Cause]:
-    """Say whose k3s is restarted next, and why."""
+    """Say whose k3s is to be restarted, and why."""
     due = restarts_in(node, node.directory.present())
     for one in due[:1]:
         why = one.k3s.restart if one.k3s is not None else ""
-        later = ", then ".join(["", *(other.name for other in due[1:])])
-        text = f"k3s will be restarted on {one.name}{later}, when the cluster can afford it: {why}"
+        names = ", ".join(sorted(other.name for other in due)) + ", one at a time" * (len(due) > 1)
+        text = f"k3s will be restarted on {names}, when the cluster can afford it: {why}"
         yield Cause(subject="next", text=text, entries=own_entry(node, one.node, "k3s"))
 
 

@@ -68,7 +68,7 @@ def test_a_formed_cluster_says_what_it_can_lose_then_what_it_lost() -> None:
     assert names(world, lost) in told(status_in(world, worker))[2]
 
 
-def test_an_upgrade_that_is_to_come_is_told_with_who_is_next() -> None:
+def test_an_upgrade_that_is_to_come_is_told_without_an_order_that_the_lease_may_change() -> None:
     world = world_after.__wrapped__(120.0)
     (one, other, _), (worker, _) = seats(world)
     node = node_in(world, worker)
@@ -78,12 +78,12 @@ def test_an_upgrade_that_is_to_come_is_told_with_who_is_next() -> None:
         known.k3s = msgspec.structs.replace(known.k3s, restart=why)
     status = status_in(world, worker)
     assert status.cluster.restarts[-1] == names(world, worker), "workers follow the servers"
-    first, second, third = status.cluster.restarts
-    said = f"k3s will be restarted on {first}, then on {second} and {third}: {why}."
+    first, second, third = sorted(status.cluster.restarts)
+    said = f"k3s will be restarted on {first}, {second} and {third}, one at a time: {why}."
     assert told(status) == ("well", "The cluster runs.", f"It can lose 1 server. {said}")
     causes = explain(node, Given(), "repair", None).causes
     (text,) = [one.text for one in causes if one.subject == "next"]
-    assert text.startswith(f"k3s will be restarted on {first}, then {second}, then {third}, when")
+    assert text.startswith(f"k3s will be restarted on {first}, {second}, {third}, one at a time,")
 
 
 def test_too_few_servers_for_a_few_seconds_are_no_alarm() -> None:
@@ -555,7 +555,9 @@ def test_what_meshd_does_on_purpose_is_named_unless_k3s_has_failed() -> None:
     upgraded = msgspec.structs.replace(status, cluster=due)
     restarts = with_servers(upgraded, {"k3s": "starting", "restarting": "why"}, {}, {})
     assert told(restarts)[:2] == ("wait", f"meshd restarts k3s on {first}.")
-    assert told(restarts)[2].endswith(f"It cannot lose another server. {second} is next.")
+    assert told(restarts)[2].endswith(
+        f"It cannot lose another server. Still to come: {second} and n9."
+    )
     repair = RepairStatus(
         by=second, doing=None, waiting_for=to_vote(first), then=None, until_ms=None
     )

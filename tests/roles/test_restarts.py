@@ -65,13 +65,13 @@ def test_the_wait_for_a_restart_does_not_single_out_a_server_that_was_not_restar
     assert "the servers" in said
 
 
-def test_a_restart_that_is_counted_down_to_comes_then(monkeypatch: pytest.MonkeyPatch) -> None:
-    counted, restart = [], repair.restart
+def test_no_restart_is_counted_down_to(monkeypatch: pytest.MonkeyPatch) -> None:
+    """With a real k3s, "in 5 s" came true after 15: the Lease may move, and looks are seldom."""
+    waits, restart = [], repair.restart
 
     def watched(view, now, *, comes):
         for step in restart(view, now, comes=comes):
-            if isinstance(step, Wait) and step.until is not None:
-                counted.append(view.me in view.restarts)
+            waits.extend([step] if isinstance(step, Wait) else [])
             yield step
 
     monkeypatch.setattr(repair, "restart", watched)
@@ -79,4 +79,4 @@ def test_a_restart_that_is_counted_down_to_comes_then(monkeypatch: pytest.Monkey
     for machine in world.machines[:3]:
         machine.restart = "its settings changed"
     world.run(600.0)
-    assert {*counted} == {True}, "only the server that restarts knows when"
+    assert {wait.until for wait in waits} == {None}
