@@ -56,9 +56,6 @@ API_VERSION = "meshd/v1"
 
 _NEWS_MS = 30_000
 
-FIRST_WORD_S = 4.0
-"""For a machine that has come to link with this one and look at its k3s. They took up to 2 s."""
-
 
 class NetworkStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What the token and the configuration say."""
@@ -358,16 +355,12 @@ def _peer(
     )
 
 
-def _is_news(known: Known, now: Moment) -> bool:
-    """Whether a machine has been in its state for a moment only."""
-    return known.since is None or now.at - known.since[1].at < FIRST_WORD_S
-
-
 def _state_of(node: Node, known: Known, present: frozenset[NodeId], now: Moment) -> LinkState:
     """Return how a machine is. Others may tell of a new one before anybody has a link to it."""
     state = node.directory.state_of(known, present)
     is_new = not known.was_alive and (known.k3s is None or not known.k3s.cluster_id)
-    return "suspect" if state == "failed" and is_new and _is_news(known, now) else state
+    is_awaited = is_new and (known.since is None or known.is_news(now.at))
+    return "suspect" if state == "failed" and is_awaited else state
 
 
 def _k3s_of(node: Node, known: Known, now: Moment) -> tuple[K3sShown, bool]:
@@ -378,7 +371,7 @@ def _k3s_of(node: Node, known: Known, now: Moment) -> tuple[K3sShown, bool]:
         is_unseen = node.observed is None
     else:
         is_here = known.since is not None and known.since[0] == "alive"
-        is_unseen = is_here and known.was_away and _is_news(known, now)
+        is_unseen = is_here and known.was_away and known.is_news(now.at)
     is_new_server = known.k3s.seat == "worker" and known.node in servers_of(node)
     return "waiting" if is_unseen or is_new_server else "ready", is_unseen
 

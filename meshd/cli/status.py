@@ -140,7 +140,8 @@ def _ready(counted: int, nodes: list[Json]) -> int:
 
     One knows that it is Ready before it is counted, and Kubernetes misses one a minute late.
     """
-    able = [one for one in nodes if one["state"] != "failed" and one["k3s"] == "ready"]
+    here = [one for one in nodes if one["state"] != "failed"]
+    able = [one for one in here if one["k3s"] == "ready" or one.get("k3s_unseen")]
     most = len(able) + max(counted - len(nodes), 0)  # Some Nodes may not be meshd's.
     least = sum((one["state"], one["k3s"]) == ("alive", "ready") for one in nodes)
     return max(least, min(counted, most))

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
-from ledger import Moment, NodeId
+from ledger import Instant, Moment, NodeId
 from meshd.schema import (
     Counted,
     Facts,
@@ -42,6 +42,9 @@ class _Changes:
     links: int = 0
     reach: int = 0  # Of the links, what `Directory.present` follows from.
 
+
+FIRST_WORD_S = 4.0
+"""For a machine that has come to link with this one and look at its k3s. They took up to 2 s."""
 
 _REACH = frozenset({"connected", "link", "is_unheard", "neighbours"})
 _LINKS = _REACH | {"path", "relays", "lan", "is_silent", "rtt_ms"}
@@ -129,6 +132,10 @@ class Known:
     def is_gone(self) -> bool:
         """Whether it is seen as dead, or said that it leaves."""
         return self.link in ("failed", "left") or self.is_unheard
+
+    def is_news(self, now: Instant) -> bool:
+        """Whether it has been doing as it does for a moment only."""
+        return self.since is not None and now - self.since[1].at < FIRST_WORD_S
 
     def since_ms(self, now: Moment) -> int | None:
         """Return since when it is doing as it does, by this node's wall clock as it is set now."""

@@ -214,11 +214,11 @@ PAIRS_MIN = 6
 """From this many pairs on (four nodes), a node checks whether it relays for most of them."""
 
 
-def relay_health(directory: Directory, named: Collection[str]) -> Iterator[Finding]:
+def relay_health(directory: Directory, named: Collection[str], now: Instant) -> Iterator[Finding]:
     """Yield what is wrong with relays; `named` is `p2p.meshd.relays`."""
     present = directory.present()
     yield from _unknown_relays(directory, named)
-    yield from _no_way_to_a_server(directory)
+    yield from _no_way_to_a_server(directory, now)
     yield from _one_relay_only(directory)
     pairs = len(present) * (len(present) - 1) // 2
     carried = connections_carried(directory, present)[directory.me]
@@ -249,9 +249,9 @@ def _names(known: Known) -> tuple[str, ...]:
     return known.name, known.facts.name, known.facts.hostname, known.facts.node_name
 
 
-def _no_way_to_a_server(directory: Directory) -> Iterator[Finding]:
+def _no_way_to_a_server(directory: Directory, now: Instant) -> Iterator[Finding]:
     lost, are_all = servers_out_of_reach(directory)
-    if lost:
+    if not all(one.is_news(now) for one in lost):  # Others may hear one before it links with this.
         are = "is" if len(lost) == 1 else "are"
         yield Finding(
             code="MESH-3341",
@@ -412,12 +412,13 @@ class WayFinder:
         self._wishes = wishes
         self._links: LinkMap = {}
         self._version = 0
+        self._now = Instant(0.0)
         self.deadline = NEVER
 
     @property
     def health(self) -> Iterator[Finding]:
         """What is wrong with the ways."""
-        return relay_health(self._directory, self._wishes.named)
+        return relay_health(self._directory, self._wishes.named, self._now)
 
     def follow(self, present: Collection[NodeId], now: Instant) -> list[Note]:
         """Take in the current links, look at the ways soon, and report nodes that fell silent.
@@ -441,6 +442,7 @@ class WayFinder:
 
         In a large network better ways are looked for only where they are in use.
         """
+        self._now = now
         if now < self.deadline:
             return
         self.deadline = NEVER

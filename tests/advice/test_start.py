@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from ledger import Instant
 from meshd.config import KubeVip, parse_token
 from meshd.daemon.checks.ranges import overlaps
 from meshd.daemon.checks.vip_interface import vip_items
@@ -92,10 +93,10 @@ def test_other_ranges_are_set_as_they_are_shown(
 def test_a_relay_is_called_as_the_machines_are() -> None:
     directory = people.directory(0)
     directory.is_early = False
-    (item,) = relay_health(directory, ["n9"])
+    (item,) = relay_health(directory, ["n9"], Instant(0.0))
     assert item.code == "MESH-3340"
     assert "`meshd status` lists the names of all nodes" in remedy(item)
-    assert not [*relay_health(directory, [directory.name(people.IDS[1])])]
+    assert not [*relay_health(directory, [directory.name(people.IDS[1])], Instant(0.0))]
 
 
 @follows("MESH-6023")

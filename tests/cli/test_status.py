@@ -390,3 +390,11 @@ def test_what_a_new_meshd_has_not_seen_yet_is_not_called_down(
 def test_a_worker_that_is_kept_from_the_servers_is_marked(meshd: Meshd, daemon: FakeDaemon) -> None:
     daemon.status = {**FORMED, "nodes": [FORMED["nodes"][2] | {"barred": True}]}
     assert "\ncell-1  worker only  " in meshd("status").out
+
+
+def test_a_node_stays_counted_while_meshd_starts_there(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.status = FORMED
+    before = line_of(meshd, "cluster").split(", ")[1]
+    back = {**FORMED["nodes"][0], "k3s": "waiting", "k3s_unseen": True}
+    daemon.status = {**daemon.status, "nodes": [back, *daemon.status["nodes"][1:]]}
+    assert line_of(meshd, "cluster").split(", ")[1] == before

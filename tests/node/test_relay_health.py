@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
+import pytest
+
+from ledger import Instant, Moment
 from meshd.node import Directory
 from meshd.node.ways import relay_health
 from meshd.schema import LinkRecord
 from tests.node import people
 
 ME, HUB, SPARE, FAR, FARTHER = people.IDS[:5]
+NOW = Moment(at=Instant(1000.0), wall_ms=0)
 
 
 def codes(directory: Directory, *named: str) -> dict[str, str]:
-    return {item.code: item.text for item in relay_health(directory, named)}
+    return {item.code: item.text for item in relay_health(directory, named, NOW.at)}
 
 
 def site() -> Directory:
@@ -51,12 +55,21 @@ def test_a_server_to_which_no_way_leads_is_an_error_if_there_is_no_other() -> No
         directory[node].ways = ()
     directory[FAR].apart = frozenset({ME})
     directory[FAR].k3s = people.record()
-    (item,) = relay_health(directory, ())
+    (item,) = relay_health(directory, (), NOW.at)
     assert (item.code, item.severity) == ("MESH-3341", "error")
     assert "there is no path to n3, which is part of the control plane" in item.text
     directory[HUB].k3s = people.record()
-    (item,) = relay_health(directory, ())
+    (item,) = relay_health(directory, (), NOW.at)
     assert item.severity == "warning"
+
+
+@pytest.mark.parametrize(("here_s", "is_told"), [(1.0, False), (10.0, True)])
+def test_a_server_that_others_hear_first_has_a_moment_to_link(here_s, is_told) -> None:
+    directory = site()
+    back = directory[FAR]
+    back.ways, back.k3s = (), people.record()
+    back.since = "alive", Moment(at=Instant(NOW.at - here_s), wall_ms=0)
+    assert ("MESH-3341" in codes(directory)) == is_told
 
 
 def test_whoever_passes_on_most_connections_is_told() -> None:
