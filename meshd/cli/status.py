@@ -105,7 +105,9 @@ def _summary(content: Json, *, wide: bool) -> str:
         ready += f", {count} node{'s' * (count != 1)} ready"
     nowhere = "no server is ready" if content["genesis"]["phase"] == "formed" else "not there yet"
     endpoint = cell(cluster["endpoint"]) if cluster["endpoint"] else nowhere
-    k3s = f"   {cell(cluster['k3s_version'])}" if cluster.get("k3s_version") else ""
+    running = {one.get("k3s_version") for one in content["nodes"] if one["state"] == "alive"}
+    is_one = cluster.get("k3s_version") and len(running - {None}) < 2
+    k3s = f"   {cell(cluster['k3s_version'])}" if is_one else ""
     lines.append(("cluster", f"{endpoint}   {ready}{k3s}"))
     versions = _versions(content)
     if wide or len(versions) > 1:

@@ -213,6 +213,7 @@ def test_versions_are_listed_while_they_differ_and_on_request(
     daemon.status = running("v1", "v2", "v1")
     lines = "versions meshd 0.2.0, k3s v1 on cell-1, n2\n         meshd 0.2.0, k3s v2 on n1\n"
     assert lines in meshd("status").out
+    assert line_of(meshd, "cluster").endswith(" ready"), "the cluster has no one version"
 
 
 def test_wide_adds_ids_and_reasons(meshd: Meshd, daemon: FakeDaemon) -> None:
