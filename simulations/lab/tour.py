@@ -324,6 +324,9 @@ def _wait_for_replacement(
     )
     checklist.done(f"{name} has taken the place of {dead}: {len(before)} servers run again")
     _wait_for_tills(built, name, survivors, checklist)
+    checklist.say(
+        "    They ask to be replaced quickly. By default Kubernetes waits five minutes more."
+    )
     checklist.say("")
     _show(built, name, "kubectl get nodes")
     checklist.say("")

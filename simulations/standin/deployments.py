@@ -1,8 +1,8 @@
 """Pods of Deployments: how many there are, and on which Nodes. Nothing runs in them.
 
-Every server plays this at once, so each write is a compare-and-swap, and names follow from the
-Deployment: two servers that make the same pod make one. A pod whose Node is lost goes to another
-one as soon as the Node counts as lost, whatever its tolerations say.
+Every server plays this at once, so names follow from the Deployment: two servers that make the same
+pod make one. A pod is replaced by a new one elsewhere as soon as its Node counts as lost, whatever
+its tolerations say.
 """
 
 from __future__ import annotations
@@ -27,6 +27,8 @@ from simulations.standin.log import log
 
 _LOOK_INTERVAL_S = 2.0
 _TEMPLATE = "5d8f7c9b64"  # The hash of every template: none is ever replaced.
+_REPLICA = "stand-in/replica"  # Annotations: which of the Deployment's pods it is,
+_LIFE = "stand-in/life"  # and how many were that before it.
 
 
 async def play_deployments(objects: Objects) -> None:
@@ -44,12 +46,11 @@ async def play_deployments(objects: Objects) -> None:
 async def _look(objects: Objects, deployments: Sequence[Fields]) -> None:
     nodes = ready_nodes((await objects.find(NODE))["items"])
     pods = (await objects.find(POD))["items"]
-    for pod in misplaced(deployments, pods, nodes):
-        namespace, name = pod["metadata"]["namespace"], pod["metadata"]["name"]
-        if "resourceVersion" in pod["metadata"]:
-            await objects.update(POD, namespace, name, pod)
-        else:
-            await objects.create(POD, namespace, pod)
+    new = [*misplaced(deployments, pods, nodes)]
+    for pod in new:
+        await objects.create(POD, pod["metadata"]["namespace"], pod)
+    for pod in replaced([*pods, *new]):
+        await objects.delete(POD, pod["metadata"]["namespace"], pod["metadata"]["name"])
 
 
 def ready_nodes(nodes: Sequence[Fields]) -> list[str]:
@@ -66,26 +67,44 @@ def ready_nodes(nodes: Sequence[Fields]) -> list[str]:
 def misplaced(
     deployments: Sequence[Fields], pods: Sequence[Fields], nodes: Sequence[str]
 ) -> Iterator[Fields]:
-    """Yield the pods that are missing or on a lost Node, each with the Node that it goes to."""
+    """Yield a new pod for each that is missing or on a lost Node."""
     if not nodes:
         return
-    known = {(pod["metadata"]["namespace"], pod["metadata"]["name"]): pod for pod in pods}
+    newest = _newest(pods)
     for deployment in deployments:
-        own = [_pod(deployment, number) for number in range(deployment["spec"].get("replicas", 1))]
-        held = [known.get((one["metadata"]["namespace"], one["metadata"]["name"])) for one in own]
+        numbers = range(deployment["spec"].get("replicas", 1))
+        replicas = [f"{deployment['metadata']['uid']} {number}" for number in numbers]
         # As Kubernetes does, it spreads the pods of one Deployment, whatever else runs.
-        load = Counter(one["spec"]["nodeName"] for one in held if one is not None)
-        for wanted, found in zip(own, held, strict=True):
+        load = Counter(newest[one]["spec"]["nodeName"] for one in replicas if one in newest)
+        for replica in replicas:
+            found = newest.get(replica)
             if found is None or found["spec"]["nodeName"] not in nodes:
                 target = min(nodes, key=lambda node: (load[node], node))
                 load[target] += 1
-                pod = wanted if found is None else found
-                yield {**pod, "spec": {**pod["spec"], "nodeName": target}}
+                yield _pod(deployment, replica, 0 if found is None else _life(found) + 1, target)
 
 
-def _pod(deployment: Fields, number: int) -> Fields:
+def replaced(pods: Sequence[Fields]) -> list[Fields]:
+    """Return the pods that have a successor."""
+    newest = _newest(pods)
+    return [pod for pod in pods if newest.get(_replica(pod), pod) is not pod]
+
+
+def _newest(pods: Sequence[Fields]) -> dict[str, Fields]:
+    return {_replica(pod): pod for pod in sorted(filter(_replica, pods), key=_life)}
+
+
+def _replica(pod: Fields) -> str:
+    return str(pod["metadata"].get("annotations", {}).get(_REPLICA, ""))
+
+
+def _life(pod: Fields) -> int:
+    return int(pod["metadata"]["annotations"][_LIFE])
+
+
+def _pod(deployment: Fields, replica: str, life: int, node: str) -> Fields:
     own, template = deployment["metadata"], deployment["spec"]["template"]
-    mark = sha256(f"{own['uid']} {number}".encode()).hexdigest()[:5]
+    mark = sha256(f"{replica} {life}".encode()).hexdigest()[:5]
     running = [
         {"name": one["name"], "image": one["image"], "state": {"running": {}}}
         for one in template["spec"]["containers"]
@@ -97,8 +116,9 @@ def _pod(deployment: Fields, number: int) -> Fields:
             "name": f"{own['name']}-{mark}",
             "namespace": own["namespace"],
             "labels": {**labels, "pod-template-hash": _TEMPLATE},
+            "annotations": {_REPLICA: replica, _LIFE: str(life)},
             "ownerReferences": [owner],
         },
-        "spec": template["spec"],
+        "spec": {**template["spec"], "nodeName": node},
         "status": {"phase": "Running", "conditions": [READY], "containerStatuses": running},
     }

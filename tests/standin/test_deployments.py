@@ -6,7 +6,7 @@ import itertools
 from collections import Counter
 from typing import Any
 
-from simulations.standin.deployments import misplaced, ready_nodes
+from simulations.standin.deployments import misplaced, ready_nodes, replaced
 
 
 def node(name: str, ready: str = "True", **spec: Any) -> dict[str, Any]:
@@ -28,7 +28,8 @@ def after(pods: list[dict[str, Any]], *nodes: str) -> list[dict[str, Any]]:
     written = {pod["metadata"]["name"]: pod for pod in pods}
     wanted = [deployment(5)]
     twice = itertools.chain(misplaced(wanted, pods, nodes), misplaced(wanted, pods, nodes))
-    return [*(written | {pod["metadata"]["name"]: pod for pod in twice}).values()]
+    found = [*(written | {pod["metadata"]["name"]: pod for pod in twice}).values()]
+    return [pod for pod in found if pod not in replaced(found)]
 
 
 def spread(pods: list[dict[str, Any]]) -> Counter[str]:
@@ -49,6 +50,13 @@ def test_pods_are_spread_and_leave_a_lost_node_and_no_other() -> None:
     stayed = [pod for pod in pods if pod["spec"]["nodeName"] != "n1"]
     assert [pod for pod in stayed if pod in moved] == stayed
     assert list(misplaced([deployment(5)], pods, [])) == []
+
+
+def test_no_pod_moves_as_kubernetes_makes_a_new_one() -> None:
+    pods = after([], "n1", "n2", "n3")
+    history = [*pods, *(pods := after(pods, "n2", "n3")), *after(pods, "n1")]
+    places = {(pod["metadata"]["name"], pod["spec"]["nodeName"]) for pod in history}
+    assert len(places) == len(dict(places)) == 5 + 2 + 5
 
 
 def test_other_pods_keep_no_node_from_getting_one() -> None:
