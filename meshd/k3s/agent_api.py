@@ -9,6 +9,7 @@ from meshd.k3s.asking import DEAF, STAGES, Client, get, not_ready, trusting
 from meshd.k3s.known_errors import NO_SERVER
 from meshd.k3s.pace import Pace
 from meshd.k3s.paths import AGENT_PORT, K3sPaths
+from meshd.k3s_versions import numbers_of
 
 
 class AgentApi:
@@ -27,8 +28,12 @@ class AgentApi:
             await self._client.aclose()
         self._client = self._credentials = None
 
-    async def obstacle(self, node_name: str) -> str | None:
-        """Return why this node is not a Ready worker yet, or None if it is."""
+    async def obstacle(self, node_name: str, *, version: str = "") -> str | None:
+        """Return why this node is not a Ready worker yet, or None if it is.
+
+        A Node stays Ready through a restart. With the `version` of the k3s that runs, it counts
+        only once the kubelet of that version has reported.
+        """
         names = ("server-ca.crt", "client-kubelet.crt", "client-kubelet.key")
         files = [self._folder / name for name in names]
         try:
@@ -49,4 +54,9 @@ class AgentApi:
         if answer.status != HTTPStatus.OK:
             said = not_ready(answer)
             return "the server that k3s here asks is not ready" if said in STAGES else said
-        return None if is_ready(answer.json()) else "its Node is not Ready yet"
+        node = answer.json()
+        if not is_ready(node):
+            return "its Node is not Ready yet"
+        named = numbers_of(node["status"].get("nodeInfo", {}).get("kubeletVersion", ""))[:3]
+        is_old = version and any(named) and named != numbers_of(version)[:3]
+        return "its Node still has the old version" if is_old else None

@@ -29,6 +29,9 @@ from roles import Wait
 
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 
+REPORTS_S = 120.0
+"""For a new kubelet to name its version. Longer than Kubernetes takes to miss the old one."""
+
 COMPLAINT_S = 15.0
 """How long a complaint counts: k3s repeats what holds it up every 2 to 10 s."""
 
@@ -134,6 +137,7 @@ class Watch:
         self._tenure = Tenure(vip_lease_s)
         self._complaint: tuple[Wait, float] | None = None
         self._version: tuple[int, str] | None = None  # Of which process.
+        self._began: tuple[int | None, float] = None, 0.0  # When which process was first seen.
         self.members: Listed | None = None  # Of etcd, at the last look.
 
     @property
@@ -175,7 +179,7 @@ class Watch:
             if held.pid is not None and self._server is not None:
                 server = await self._server.read(thorough=thorough)
             elif held.pid is not None:
-                worker = await self._agent.obstacle(self.node_name)
+                worker = await self._agent.obstacle(self.node_name, version=self._new(held, now))
         api_answers = held.pid is not None and (server.api_answers if server else worker is None)
         if not api_answers:  # kube-vip starts only then, and slow machines are slow.
             self._patience, vip.trouble = VipPatience(), ""
@@ -196,6 +200,12 @@ class Watch:
             is_late=is_late,
             complaint=self.complaint(now),
         )
+
+    def _new(self, held: Held, now: float) -> str:
+        """Return the version of a k3s whose kubelet may not have reported yet; else ""."""
+        if held.pid != self._began[0]:
+            self._began = held.pid, now
+        return (held.version or "") if now - self._began[1] < REPORTS_S else ""
 
     async def is_as_before(self, order: ClusterOrder, now: float) -> bool:
         """Whether k3s and the virtual address are as at the last look; asks for little."""

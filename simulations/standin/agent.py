@@ -199,6 +199,7 @@ class _Kubelet:
         answer = await self._ask("POST", _NODES, node)
         if answer is not None and answer.status == 409:
             patch = {"metadata": {"labels": node["metadata"]["labels"]}, "spec": node["spec"]}
+            patch["status"] = {"nodeInfo": node["status"]["nodeInfo"]}
             answer = await self._ask("PATCH", f"{_NODES}/{facts.name}", patch)
         return answer is not None and answer.status in {200, 201}
 

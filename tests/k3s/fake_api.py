@@ -57,6 +57,7 @@ class FakeApi:
     pods: dict[str, list[str]] = field(default_factory=dict)  # Names, by node.
     labels: dict[str, str] = field(default_factory=dict)  # Of all nodes.
     uid: str = "uid-1"
+    kubelet: str = "v1.34.1+k3s1"  # The version that all Nodes name.
     connections: int = 0
     asked: list[str] = field(default_factory=list)
     credentials: list[tuple[str, str]] = field(default_factory=list)  # (path, what it came with).
@@ -152,7 +153,8 @@ class FakeApi:
         metadata: dict[str, Any] = {"name": name, "labels": self.labels, "resourceVersion": "7"}
         if name in self.held:
             metadata |= {"deletionTimestamp": "2026-01-01T00:00:00Z", "finalizers": self.held[name]}
-        return {"metadata": metadata, "status": {"conditions": conditions}}
+        system = {"kubeletVersion": self.kubelet}
+        return {"metadata": metadata, "status": {"conditions": conditions, "nodeInfo": system}}
 
 
 def _refused(credential: str) -> tuple[int, str]:

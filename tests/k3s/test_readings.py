@@ -365,6 +365,26 @@ async def test_a_worker_judges_the_virtual_address_only_once_the_cluster_answers
     assert found == ["", "", "", "silent"]
 
 
+async def test_an_upgraded_worker_is_not_ready_by_what_its_old_kubelet_said(
+    paths: K3sPaths, api: FakeApi, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(readings, "AgentApi", partial(AgentApi, port=api.port))
+    watch = Watch(paths, "w1", vip_lease_s=5)
+    api.nodes["w1"], order = True, replace(worker(), plan=None)
+
+    async def obstacle(pid: int, version: str | None, now: float) -> str | None:
+        held = Held(pid=pid, version=version)
+        return (await watch.look(order, held, now, thorough=False)).worker
+
+    assert await obstacle(1, "v1.34.1+k3s1 (a1b2)", 0.0) is None
+    assert await obstacle(2, "v1.34.2+k3s1", 500.0) == "its Node still has the old version"
+    assert await obstacle(2, "v1.34.2+k3s1", 700.0) is None, "a build may name two versions"
+    assert await obstacle(3, None, 701.0) is None
+    api.kubelet = "v0.0.0-master"  # Of a k3s that was built without its version.
+    assert await obstacle(4, "v1.34.2+k3s1", 702.0) is None
+    await watch.close()
+
+
 async def test_a_server_that_accepts_a_connection_is_late_and_not_behind_a_firewall(
     autojump_clock: trio.testing.MockClock, paths: K3sPaths, monkeypatch: pytest.MonkeyPatch
 ) -> None:
