@@ -308,7 +308,8 @@ def _succession(
     elif math.isinf(after_s):
         text = f"no other machine takes the place of {names}: p2p.meshd.repair_after is 0s"
     else:
-        text = f"after {length(after_s)} the place of {names} goes to {' and '.join(takers)}"
+        text = f"the place of {names} goes to {' and '.join(takers)}: Kubernetes needs a minute to "
+        text += f"miss {'it' if len(gone) == 1 else 'them'}, and meshd waits {length(after_s)} more"
     return ForecastLine(subject="seats", text=text)
 
 

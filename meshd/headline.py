@@ -324,17 +324,17 @@ def _besides(
 
 def _restarts(status: Status) -> Iterator[str]:
     """Yield the restarts to come. Their order follows the Lease, so none is promised."""
-    if names := sorted(status.cluster.restarts):
-        turn = "" if len(names) == 1 else ", one at a time"
-        yield f"k3s will be restarted on {_listed(names)}{turn}: {status.cluster.restarts_why}."
+    if names := status.cluster.restarts:
+        where = names[0] if len(names) == 1 else f"{len(names)} machines, one at a time"
+        yield f"k3s will be restarted on {where}: {status.cluster.restarts_why}."
 
 
 def _further_restarts(status: Status) -> Iterator[str]:
-    """Yield only which machines follow while one has its turn: the reason was told before."""
+    """Yield only how many machines follow while one has its turn: the reason was told before."""
     if not any(one.restarting for one in status.nodes):
         yield from _restarts(status)
-    elif status.cluster.restarts:
-        yield f"Still to come: {_listed(sorted(status.cluster.restarts))}."
+    elif names := status.cluster.restarts:
+        yield f"Still to come: {names[0] if len(names) == 1 else _count(len(names), 'machine')}."
 
 
 def _stuck(

@@ -241,4 +241,5 @@ def _follow(client: Client, *, rolls_back: bool) -> None:
         click.echo(
             "  this server answers with the snapshot's data; any others join it by themselves"
         )
-    click.echo(f"done: epoch {last['epoch']}; `meshd status` shows which servers are back")
+    epoch = "" if rolls_back else f" epoch {last['epoch']};"
+    click.echo(f"done:{epoch} `meshd status` shows which servers are back")

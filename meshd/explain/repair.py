@@ -104,8 +104,8 @@ def _patience(node: Node, given: Given) -> Cause:
     patience = node.care.patience
     text = "a server that is away keeps its place indefinitely"
     if not math.isinf(patience.repair_after_s):
-        text = f"a server that is away for {length(patience.repair_after_s)} is replaced by the "
-        text += f"best worker that has been here for {length(patience.steady_s)}"
+        text = f"a server that Kubernetes has missed for {length(patience.repair_after_s)} is "
+        text += f"replaced by the best worker that has been here for {length(patience.steady_s)}"
         if node.directory[node.me].location.site:
             text += ", from its own site if that has one; a site that is silent as a whole is "
             text += f"waited for {length(patience.site_s)}"

@@ -115,7 +115,7 @@ def _doing(step: RepairStep | Wait | None, charter: Charter, directory: Director
         case Restart():
             return f"k3s on {directory.name(directory.me)} is restarted: {step.why}"
         case HandOver():
-            return "the turn passes to another server"
+            return "meshd on another server goes on with the next step"
         case Unlabel():
             return f"{step.node_name} loses the role of a server in Kubernetes"
         case Readdress():

@@ -71,7 +71,7 @@ def test_nobody_is_said_to_take_a_place_that_is_kept() -> None:
     world = world_after.__wrapped__(120.0)
     seated, workers = seats(world)
     said = changes(foretold(world, seated[0], by=workers[0]))["seats"]
-    assert said.startswith("after 10 minutes ")
+    assert said.endswith("meshd waits 10 minutes more")
     node_in(world, workers[0]).care.patience = RepairPatience(repair_after_s=math.inf)
     said = changes(foretold(world, seated[0], by=workers[0]))["seats"]
     assert said.endswith(": p2p.meshd.repair_after is 0s")

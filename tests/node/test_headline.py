@@ -79,7 +79,7 @@ def test_an_upgrade_that_is_to_come_is_told_without_an_order_that_the_lease_may_
     status = status_in(world, worker)
     assert status.cluster.restarts[-1] == names(world, worker), "workers follow the servers"
     first, second, third = sorted(status.cluster.restarts)
-    said = f"k3s will be restarted on {first}, {second} and {third}, one at a time: {why}."
+    said = f"k3s will be restarted on 3 machines, one at a time: {why}."
     assert told(status) == ("well", "The cluster runs.", f"It can lose 1 server. {said}")
     causes = explain(node, Given(), "repair", None).causes
     (text,) = [one.text for one in causes if one.subject == "next"]
@@ -456,7 +456,7 @@ def test_the_plan_names_the_successor_before_the_count_begins() -> None:
     repair = RepairStatus(by="n", doing=None, waiting_for="k3s to answer", then=None, until_ms=None)
     status = msgspec.structs.replace(status_in(world, left), repair=repair)
     changes = forecast(node_in(world, left), status, Supposed()).changes
-    assert any(one.text.endswith(f" goes to {status.cluster.spares[0]}") for one in changes)
+    assert any(f" goes to {status.cluster.spares[0]}: " in one.text for one in changes)
 
 
 def test_a_server_with_a_new_disk_needs_nobody_while_the_others_make_room() -> None:
@@ -555,9 +555,7 @@ def test_what_meshd_does_on_purpose_is_named_unless_k3s_has_failed() -> None:
     upgraded = msgspec.structs.replace(status, cluster=due)
     restarts = with_servers(upgraded, {"k3s": "starting", "restarting": "why"}, {}, {})
     assert told(restarts)[:2] == ("wait", f"meshd restarts k3s on {first}.")
-    assert told(restarts)[2].endswith(
-        f"It cannot lose another server. Still to come: {second} and n9."
-    )
+    assert told(restarts)[2].endswith("It cannot lose another server. Still to come: 2 machines.")
     repair = RepairStatus(
         by=second, doing=None, waiting_for=to_vote(first), then=None, until_ms=None
     )

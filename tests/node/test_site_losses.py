@@ -57,10 +57,9 @@ def test_three_sites_survive_the_loss_of_each() -> None:
 
 def test_a_server_is_replaced_sooner_than_a_site() -> None:
     world = homes("aabc")
-    assert (
-        changes(foretold(world, 0, by=2))["seats"] == "after 10 minutes the place of n1 goes to n2"
-    )
-    assert changes(foretold(world, 3))["seats"] == "after 1 hour the place of n4 goes to n2"
+    said = "the place of {} goes to n2: Kubernetes needs a minute to miss it, and meshd waits {}"
+    assert changes(foretold(world, 0, by=2))["seats"] == said.format("n1", "10 minutes more")
+    assert changes(foretold(world, 3))["seats"] == said.format("n4", "1 hour more")
 
 
 def test_two_sites_need_a_third() -> None:
