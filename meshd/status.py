@@ -105,8 +105,8 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     k3s_version: str | None  # That runs; another one may be installed by now.
     control_plane_wanted: int | None = None  # How many servers there are to be.
     spares: tuple[str, ...] = ()  # Machines that could take a server's place, best first.
-    restarts: tuple[str, ...] = ()  # Machines whose k3s is to be restarted, the next one first.
-    restarts_why: str | None = None  # Of the next one.
+    restarts: tuple[str, ...] = ()  # Machines whose k3s is to be restarted, in the likely order.
+    restarts_why: str | None = None  # Of the first one.
     rolls_back: str | None = None  # The server that takes the cluster back to a snapshot now.
 
 
