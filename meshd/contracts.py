@@ -109,5 +109,8 @@ class Store(Protocol):
     async def remember_peer(self, peer: NodeId, addresses: Sequence[str]) -> None:
         """Keep addresses for the next start; losing them costs time only."""
 
+    def has_kept(self, note: Note) -> bool:
+        """Whether that is a decision of genesis which the history has already."""
+
     async def append_history(self, wall_ms: int, note: Note) -> None:
         """Keep a line of what happened; the oldest beyond 10 000 are dropped."""

@@ -302,7 +302,8 @@ class Driver(Generic[Driven]):
         await self._keep(Note(kind=kind, text=text))
 
     async def _keep(self, note: Note) -> None:
-        self._log.info(note.kind, text=note.text)
+        if not self._store.has_kept(note):
+            self._log.info(note.kind, text=note.text)
         self._tally.note(note.kind, self._read_moment().at)
         await self._store.append_history(self._read_moment().wall_ms, note)
         self.history_grew.unpark_all()

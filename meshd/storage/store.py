@@ -208,16 +208,27 @@ class SqliteStore:
         )
         await self._transact([(statement, [(peer, " ".join(addresses))]), (trim, [(PEERS_MAX,)])])
 
+    def has_kept(self, note: Note) -> bool:
+        """Whether that is a decision of genesis which the history has already.
+
+        A node learns those from its disk at each start.
+        """
+        if not note.key.startswith("genesis/"):
+            return False
+        query = "SELECT 1 FROM history WHERE kind = ? AND key = ?"
+        try:
+            return bool(self._reader.execute(query, (note.kind, note.key)).fetchall())
+        except sqlite3.Error:
+            return False  # The write that follows says what is wrong with the disk.
+
     async def append_history(self, wall_ms: int, note: Note) -> None:
         """Keep a line of history, and drop the oldest beyond `HISTORY_ROWS_MAX`.
 
-        What was decided in genesis is kept once: a node learns it from its disk at each start.
+        What was decided in genesis is kept once.
         """
-        insert = (
-            "INSERT INTO history (wall_ms, kind, text, nodes, key) SELECT ?1, ?2, ?3, ?4, ?5 "
-            "WHERE ?5 NOT LIKE 'genesis/%' "
-            "OR NOT EXISTS (SELECT 1 FROM history WHERE kind = ?2 AND key = ?5)"
-        )
+        if self.has_kept(note):
+            return
+        insert = "INSERT INTO history (wall_ms, kind, text, nodes, key) VALUES (?, ?, ?, ?, ?)"
         row = (wall_ms, note.kind, note.text, " ".join(note.nodes), note.key)
         trim = "DELETE FROM history WHERE id <= (SELECT max(id) FROM history) - ?"
         await self._transact([(insert, [row]), (trim, [(HISTORY_ROWS_MAX,)])])

@@ -23,6 +23,7 @@ from meshd.events import (
     Event,
     HealthObserved,
     Learn,
+    Note,
     Persist,
     Send,
     Wakeup,
@@ -137,7 +138,11 @@ class Voter:
 
 
 def driver_of(
-    make: Callable[[], Voter], store: FailingStore, mesh: RecordingMesh, tally: Tally
+    make: Callable[[], Voter],
+    store: FailingStore,
+    mesh: RecordingMesh,
+    tally: Tally,
+    log: Recorder | None = None,
 ) -> Driver[Voter]:
     events, inbox = trio.open_memory_channel[Event](64)
     return Driver(
@@ -146,7 +151,7 @@ def driver_of(
         mesh=mesh,
         cluster=RecordingCluster(store),
         store=store,
-        log=Recorder(),
+        log=log or Recorder(),
         read_moment=moment,
         tally=tally,
         inbox=inbox,
@@ -229,3 +234,27 @@ async def test_a_disk_that_hangs_is_shown_while_it_does_and_nothing_overtakes(
         (b"told", frozenset({"accept/1/claim"})),
     ]
     store.close()
+
+
+class Rememberer(Voter):
+    """Learns from its disk what was decided long ago, as every node that starts."""
+
+    def handle(self, event: Event, now: Moment) -> list[Effect]:
+        is_first, self.deadline = self.deadline == 0.0, Instant(math.inf)
+        decided = Note(kind="role_decided", text="seat 1 of 3", key="genesis/1/claim")
+        return [decided, Note(kind="k3s_ready", text="k3s is ready")] if is_first else []
+
+
+async def test_the_log_does_not_tell_an_old_decision_as_news_after_a_restart(
+    tmp_path: Path, autojump_clock: trio.testing.MockClock
+) -> None:
+    """A server that had become a worker logged that it starts the cluster."""
+    store = FailingStore.create(tmp_path / "meshd.db", owner=SIGNER.node_id, network=NETWORK)
+    logs = Recorder(), Recorder()
+    for log in logs:
+        tally = Tally(started_at=0.0)
+        with trio.move_on_after(30):
+            await driver_of(Rememberer, store, RecordingMesh(store), tally, log).run()
+        assert tally.notes["role_decided"] == 1
+    store.close()
+    assert [log.events for log in logs] == [["role_decided", "k3s_ready"], ["k3s_ready"]]

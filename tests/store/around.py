@@ -52,6 +52,9 @@ class MemoryStore:
     async def remember_peer(self, peer: NodeId, addresses: Sequence[str]) -> None:
         await trio.lowlevel.checkpoint()
 
+    def has_kept(self, note: Note) -> bool:
+        return False
+
     async def append_history(self, wall_ms: int, note: Note) -> None:
         await trio.lowlevel.checkpoint()
 
