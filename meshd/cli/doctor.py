@@ -126,7 +126,7 @@ def shown(findings: Sequence[CheckResult], *, coloured: bool = False) -> str:
     first = diagnosis(findings)
     if first is None:
         return "\n".join([*lines, "", "nothing is wrong"])
-    return "\n".join([*lines, "", f"start with: {first.check}"])
+    return "\n".join([*lines, "", f"start with this check: {first.check}"])
 
 
 def _ask(state_dir: Path, run_dir: Path) -> DaemonAnswer:

@@ -86,8 +86,8 @@ def retire_database(
         yield waiting("k3s to stop: its database is no longer the cluster's")
     if not retire.now and lost:
         yield waiting(
-            "a server of the cluster to answer: this node's database is from before the last reset "
-            f"(epoch {retire.epoch}), and is set aside then"
+            "a server of the cluster to answer; then this node sets its database aside, which is "
+            f"from before the last reset (epoch {retire.epoch})"
         )
     if not retire.now:
         yield waiting(

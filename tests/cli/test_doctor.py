@@ -259,7 +259,7 @@ def test_a_machine_that_is_ready_lacks_only_its_daemon(meshd: Meshd, bench: Benc
         "meshd"
     ]
     assert "FAIL" not in ran.out
-    assert ran.out.endswith("start with: meshd\n")
+    assert ran.out.endswith("start with this check: meshd\n")
 
 
 def test_with_a_healthy_daemon_nothing_is_wrong(
