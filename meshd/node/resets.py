@@ -420,7 +420,7 @@ def seats_notes(directory: Directory, before: Succession, after: Succession) -> 
     now = after.plan.seats if after.plan is not None else ()
     if not was:
         return []  # An earlier life of this node told it.
-    came = [f"{directory.name(seat.node)} became a server" for seat in now if seat not in was]
+    came = [f"{directory.name(seat.node)} is to be a server" for seat in now if seat not in was]
     went = [f"{directory.name(seat.node)} is no longer a server" for seat in was if seat not in now]
     text = f"the servers changed (revision {after.revision}): "
     nodes = tuple(seat.node for seat in (*now, *was) if (seat in now) != (seat in was))
