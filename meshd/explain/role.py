@@ -275,10 +275,10 @@ def _changes(
         given_up = f"attempt {plan.generation} is given up before the cluster has formed"
         return (given_up,) if plan.seat_of(known.node) is not None else (given_up, wished)
     after_s = node.care.patience.repair_after_s
-    missed = "" if math.isinf(after_s) else f"Kubernetes has missed {{}} for {length(after_s)}"
+    stays = math.isinf(after_s)
     if plan.seat_of(known.node) is not None:
         asked = f"`meshd node remove {name}` gives its place to another machine"
-        away = missed and f"{missed.format(name)}, and a worker can replace it"
+        away = "" if stays else f"{_missed(name, after_s)}, and a worker can replace it"
         if away and known.location.site:
             away += f"; {length(node.care.patience.site_s)} if its whole site is silent"
         return tuple(filter(None, (away, asked)))
@@ -287,8 +287,12 @@ def _changes(
     if known.node in ranking.refused:
         return (f"the reason why {name} gets no seat goes away, and a seat becomes free", wished)
     more = "`meshd roles set` asks for more servers, and it is the best worker then"
-    lost = missed and f"{missed.format('a server')}, and it is the best worker then"
+    lost = "" if stays else f"{_missed('a server', after_s)}, and it is the best worker then"
     return tuple(filter(None, (lost, more, wished)))
+
+
+def _missed(who: str, for_s: float) -> str:
+    return f"Kubernetes has missed {who} for {length(for_s)}"
 
 
 def _measure(facts: Facts) -> str:

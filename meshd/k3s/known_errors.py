@@ -17,14 +17,13 @@ from roles import Wait
 STALE_MEMBER = "etcd still lists a member of this node's name or address: it must be removed first"
 """Node names are made of keys, so such a member is this server's own old one."""
 
+NO_SERVER = "k3s here reaches no server"
 TAKEN_FOR_ANOTHER = (
     "the cluster knows another machine by this node's name: its Node must be removed first"
 )
 
 # Text of k3s as a regular expression, and a sentence with its groups. More specific first: a line
 # about the wrong authority also says "failed to get CA certs".
-NO_SERVER = "k3s here reaches no server"
-
 _HOPELESS = {
     r"token CA hash does not match": (
         "the server that answered belongs to another cluster: its CA is not the planned one"

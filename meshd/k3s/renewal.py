@@ -31,7 +31,7 @@ TURN_S = 60.0
 """What keeps k3s from being restarted may go only when another server is away."""
 
 BACK_S = 180.0
-"""A restart that takes longer is no explanation any more. Real ones took up to 72 s."""
+"""After this long, a restart no longer explains why k3s is not ready. The longest took 72 s."""
 
 
 class Renewal:
