@@ -90,7 +90,7 @@ def leftovers(places: Places) -> tuple[str, ...]:
     """Return what there is of the laboratory, each as a few words; empty when it is gone."""
     found = [f"namespace {name}" for name in network.namespaces(places)]
     found += [f"control group {group}" for group in cgroups.named(places.namespace_prefix)]
-    found += [f"process {pid}" for pid in _processes(places)]
+    found += [f"process {pid} ({name})" for pid, name in _processes(places)]
     found += [f"mount {target}" for target in mounts_below(places.folder)]
     if places.folder.exists():
         found.append(f"folder {places.folder}")
@@ -107,8 +107,8 @@ def mounts_below(folder: Path) -> list[Path]:
     return targets
 
 
-def _processes(places: Places) -> list[int]:
-    """Return processes that are in a node's mount namespace, or are the zygote or its recorder."""
+def _processes(places: Places) -> list[tuple[int, str]]:
+    """Return id and name of those in a node's mount namespace, and of zygote and recorder."""
     program = [word.encode() for word in module("simulations.lab.zygote", places.lab)[1:]]
     found = []
     for entry in Path("/proc").iterdir():
@@ -117,11 +117,22 @@ def _processes(places: Places) -> list[int]:
         try:
             arguments = (entry / "cmdline").read_bytes().split(b"\0")
             mounts = (entry / "mountinfo").read_text(encoding="utf-8", errors="replace")
+            name = (entry / "comm").read_text(encoding="utf-8", errors="replace").strip()
         except OSError:
             continue  # It ended meanwhile.
-        if arguments[1 : len(program) + 1] == program or f"{places.folder}/" in mounts:
-            found.append(int(entry.name))
+        fits = arguments[1 : len(program) + 1] == program or f"{places.folder}/" in mounts
+        if fits and not _has_its_own(entry, places.folder):
+            found.append((int(entry.name), name))
     return sorted(found)
+
+
+def _has_its_own(process: Path, folder: Path) -> bool:
+    """Whether a process finds another folder under that name, as one in a container does."""
+    theirs = process / "root" / folder.relative_to("/")
+    try:
+        return theirs.exists() and not (folder.exists() and theirs.samefile(folder))
+    except OSError:
+        return False
 
 
 def _remove_surroundings() -> None:
