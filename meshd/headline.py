@@ -325,8 +325,14 @@ def _besides(
 def _restarts(status: Status) -> Iterator[str]:
     """Yield the restarts to come. Their order follows the Lease, so none is promised."""
     if names := status.cluster.restarts:
-        where = names[0] if len(names) == 1 else f"{len(names)} machines, one at a time"
+        servers = [one.role == "control-plane" for one in status.nodes if one.name in names]
+        where = names[0] if len(names) == 1 else f"{len(names)} machines, {in_turns(servers)}"
         yield f"k3s will be restarted on {where}: {status.cluster.restarts_why}."
+
+
+def in_turns(are_servers: Sequence[bool]) -> str:
+    """Say how restarts follow one another: no server waits for a worker that has begun."""
+    return "one server at a time" if len({*are_servers}) > 1 else "one at a time"
 
 
 def _further_restarts(status: Status) -> Iterator[str]:

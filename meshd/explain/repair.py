@@ -9,6 +9,7 @@ from ledger import NodeId
 from meshd.errors import remedy
 from meshd.explain.evidence import own_entry, revisions
 from meshd.explain.model import Cause, Explanation, Given, Subject
+from meshd.headline import in_turns
 from meshd.node import Node, sites_of
 from meshd.status import repair_of, restarts_in, servers_of
 from meshd.times import length
@@ -95,7 +96,9 @@ def _restarts(node: Node) -> Iterator[Cause]:
     due = restarts_in(node, node.directory.present())
     for one in due[:1]:
         why = one.k3s.restart if one.k3s is not None else ""
-        names = ", ".join(sorted(other.name for other in due)) + ", one at a time" * (len(due) > 1)
+        names = ", ".join(sorted(other.name for other in due))
+        if len(due) > 1:
+            names += f", {in_turns([other.node in servers_of(node) for other in due])}"
         text = f"k3s will be restarted on {names}, when the cluster can afford it: {why}"
         yield Cause(subject="next", text=text, entries=own_entry(node, one.node, "k3s"))
 

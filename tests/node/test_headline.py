@@ -79,11 +79,13 @@ def test_an_upgrade_that_is_to_come_is_told_without_an_order_that_the_lease_may_
     status = status_in(world, worker)
     assert status.cluster.restarts[-1] == names(world, worker), "workers follow the servers"
     first, second, third = sorted(status.cluster.restarts)
-    said = f"k3s will be restarted on 3 machines, one at a time: {why}."
+    said = f"k3s will be restarted on 3 machines, one server at a time: {why}."
     assert told(status) == ("well", "The cluster runs.", f"It can lose 1 server. {said}")
     causes = explain(node, Given(), "repair", None).causes
     (text,) = [one.text for one in causes if one.subject == "next"]
-    assert text.startswith(f"k3s will be restarted on {first}, {second}, {third}, one at a time,")
+    assert text.startswith(f"k3s will be restarted on {first}, {second}, {third}, one server at a")
+    known.k3s = msgspec.structs.replace(known.k3s, restart=msgspec.UNSET)
+    assert "on 2 machines, one at a time" in told(status_in(world, worker))[2]
 
 
 def test_too_few_servers_for_a_few_seconds_are_no_alarm() -> None:
