@@ -163,7 +163,9 @@ def reset(
     if cluster_id is None:
         if not sys.stdin.isatty():
             raise UsageError(
-                "MESH-4032", "the cluster's id must be typed, and this is not a terminal"
+                "MESH-4032",
+                "nothing was changed: the cluster's id must be typed, and this is not a terminal",
+                fix=f"to go ahead, add --cluster-id {shown['cluster_id']}",
             )
         cluster_id = click.prompt("\nType the cluster's id to continue", err=True)
     client.post(_PATH, wanted | {"cluster_id": str(cluster_id).strip()}, timeout_s=timeout_s)
@@ -241,5 +243,6 @@ def _follow(client: Client, *, rolls_back: bool) -> None:
         click.echo(
             "  this server answers with the snapshot's data; any others join it by themselves"
         )
-    epoch = "" if rolls_back else f" epoch {last['epoch']};"
-    click.echo(f"done:{epoch} `meshd status` shows which servers are back")
+        click.echo("done: `meshd wait --for ready` ends when the other servers are back")
+    else:
+        click.echo(f"done: epoch {last['epoch']}; `meshd status` shows which servers are back")

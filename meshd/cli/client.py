@@ -195,8 +195,9 @@ def _unreachable(run_dir: Path, why: str) -> DaemonUnreachable:
     return DaemonUnreachable(
         "MESH-7011",
         f"no daemon answers in {run_dir}" + (f": {why}" if why else ""),
-        fix=f"`{up}` starts it; on a new machine `{up} --config meshd.yaml`; if it runs, name its "
-        "folder with --run-dir" + (in_laboratory if LABORATORY.exists() else ""),
+        fix=f"`{up}` starts it, or waits if it is starting; on a new machine "
+        f"`{up} --config meshd.yaml`; if it runs, name its folder with --run-dir"
+        + (in_laboratory if LABORATORY.exists() else ""),
     )
 
 

@@ -288,7 +288,7 @@ class Progress:
             return
         self.done[label] = time.monotonic() - self._started
         if self._told:
-            print(f"waiting for {label}: OK", file=sys.stderr, flush=True)
+            print(f"done waiting for {label}", file=sys.stderr, flush=True)
 
 
 @click.command()

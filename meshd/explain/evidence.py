@@ -92,7 +92,7 @@ class Revision:
             return f"the virtual address became {record.vip or 'none'}: {record.why}{asked}"
         (other,) = self.changed
         is_new = other in {seat.node for seat in record.seats}
-        does = "became a server" if is_new else "gave up its place"
+        does = "got a place as a server" if is_new else "lost its place"
         return f"{node.directory.name(other)} {does}: {record.why}{asked}"
 
     def entries(self, node: Node) -> tuple[EntryRef, ...]:

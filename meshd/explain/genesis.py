@@ -166,7 +166,7 @@ def _decided(node: Node, state: GenesisState, slot: SlotState) -> Cause:
     missing = [voter for voter in state.voters if voter not in slot.signers]
     text = f"decided: {_content(node, state, slot)}"
     if missing:
-        text += f"; it did not need the votes of {listed(names(node, missing))}"
+        text += f"; there were enough votes without {listed(names(node, missing))}"
     return Cause(subject=slot.slot.upper(), text=text, fulfilled=True, entries=held, record=record)
 
 

@@ -34,8 +34,8 @@ def spoken(step: Deeds) -> str:
 
 def _change(work: Work) -> str:
     if work.failed:
-        return "gives up its place as a server: it did not become a voter in etcd"
-    return f"{'becomes a server' if work.comes else 'gives up its place as a server'}: {work.why}"
+        return "loses its place as a server: it did not become a voter in etcd"
+    return f"{'becomes a server' if work.comes else 'loses its place as a server'}: {work.why}"
 
 
 def event_of(step: Deeds, me: NodeId, seats: Iterable[Seat], wall_ms: int) -> dict[str, Any] | None:

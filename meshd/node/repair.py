@@ -115,7 +115,7 @@ def _doing(step: RepairStep | Wait | None, charter: Charter, directory: Director
         case Restart():
             return f"k3s on {directory.name(directory.me)} is restarted: {step.why}"
         case HandOver():
-            return "meshd on another server goes on with the next step"
+            return "the next step is handed to another server"
         case Unlabel():
             return f"{step.node_name} loses the role of a server in Kubernetes"
         case Readdress():
@@ -129,7 +129,7 @@ def _change(work: Work | None, directory: Directory) -> str:
     if work is None:
         return "the list of servers is written again"
     name = directory.name(work.seat.node)
-    return becomes_server(name) if work.comes and not work.failed else f"{name} gives up its place"
+    return becomes_server(name) if work.comes and not work.failed else f"{name} loses its place"
 
 
 def _taken_out(

@@ -580,9 +580,8 @@ def _before_any_order(
 
 def _on_server(directory: Directory, plan: ClusterPlan, server: NodeId) -> Wait:
     """Return the wait for the server that k3s here joins."""
-    does = "starts the cluster" if server == plan.initialiser else "joins the cluster first"
-    name = directory.name(server)
-    text = f"k3s on {name} to answer: it {does}, this node joins it"
+    does = "starts the cluster" if server == plan.initialiser else "joins before this one"
+    text = f"k3s on {directory.name(server)} to answer: that server {does}"
     return _on_others(directory, text, [server])
 
 

@@ -253,7 +253,8 @@ def test_no_daemon_is_exit_3_with_a_fix(meshd: Meshd, tmp_path: Path) -> None:
     assert ran.out == ""
     assert ran.err == (
         f"error[MESH-7011]: no daemon answers in {tmp_path}: No such file or directory\n"
-        "  fix: `meshd up` starts it; on a new machine `meshd up --config meshd.yaml`; if it runs, "
+        "  fix: `meshd up` starts it, or waits if it is starting; on a new machine "
+        "`meshd up --config meshd.yaml`; if it runs, "
         "name its folder with --run-dir\n"
     )
 

@@ -141,9 +141,9 @@ def test_it_goes_on_as_soon_as_it_is_so_and_says_each_reason_once(
     assert ran.code == 0
     assert ran.err == (
         f"waiting for another node: {SEEN}; no seed answers [MESH-3102]\n"
-        "waiting for another node: OK\n"
-        "waiting for a plan: OK\n"
-        "waiting for the cluster to form: OK\n"
+        "done waiting for another node\n"
+        "done waiting for a plan\n"
+        "done waiting for the cluster to form\n"
     )
 
 

@@ -186,7 +186,7 @@ def test_a_voter_that_did_not_sign_is_named() -> None:
     assert found.record is not None
     names = {machine.facts.name for machine in world.machines}
     missing = sorted(names - set(found.record.signers))
-    assert f"it did not need the votes of {', '.join(missing)}" in found.text
+    assert f"there were enough votes without {', '.join(missing)}" in found.text
 
 
 def test_a_machine_alone_says_that_it_found_nobody_and_whom_it_refused() -> None:

@@ -45,7 +45,7 @@ def test_what_is_told_of_each_step() -> None:
     assert told(Swap(version="1", charter=failed)) == (
         name,
         "NoServerAnyMore",
-        "gives up its place as a server: it did not become a voter in etcd",
+        "loses its place as a server: it did not become a voter in etcd",
     )
     assert told(Restart("its certificates expire", Instant(0.0))) == (
         SEATS[0].node_name,

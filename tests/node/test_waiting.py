@@ -86,7 +86,7 @@ def test_a_machine_without_an_address_for_k3s_says_what_is_missing(
     [
         ((), "n0 to hand over the agent-token and the server-token"),
         (("agent-token",), "n0 to hand over the server-token"),
-        (("agent-token", "server-token"), "k3s on n0 to answer: it starts the cluster"),
+        (("agent-token", "server-token"), "k3s on n0 to answer: that server starts the cluster"),
     ],
 )
 def test_a_server_names_the_initialiser_and_what_it_lacks(
@@ -182,8 +182,8 @@ def test_under_orders_k3s_itself_is_quoted() -> None:
 @pytest.mark.parametrize(
     ("address", "text"),
     [
-        ("10.0.0.10", "k3s on n0 to answer: it starts the cluster, this node joins it"),
-        ("10.0.0.11", "k3s on n1 to answer: it joins the cluster first, this node joins it"),
+        ("10.0.0.10", "k3s on n0 to answer: that server starts the cluster"),
+        ("10.0.0.11", "k3s on n1 to answer: that server joins before this one"),
     ],
 )
 def test_a_server_whose_k3s_waits_for_another_names_that(address: str, text: str) -> None:
