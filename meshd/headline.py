@@ -135,10 +135,11 @@ def _not_looked_yet(status: Status) -> Headline | None:
     """Say where meshd has just started, unless there is an error all the same."""
     if status.genesis.phase != "formed" or _first_error(status) is not None:
         return None
-    if status.node.phase == "starting":
+    back = [one for one in status.nodes if one.k3s_unseen and one.path != "self"]
+    if status.node.phase == "starting" or (back and status.node.uptime_s < SETTLES_S):
         title = f"meshd has just started on {status.node.name}."
         return _wait(title, "Within seconds it knows how k3s and the other machines are.")
-    if back := [one for one in status.nodes if one.k3s_unseen and one.path != "self"]:
+    if back:
         title = f"{_names(back)} {_are(back)} back."
         return _wait(title, "Within seconds it is clear whether k3s runs there.")
     return None
@@ -377,16 +378,17 @@ def _not_ready(status: Status, late: Sequence[PeerStatus], age_s: float) -> Head
     names, answers = _names(late), "The cluster answers, but cannot lose a server."
     lacks_databases = any(one.code == "MESH-3319" for one in status.health)
     starts = all(one.k3s in ("absent", "waiting", "starting") for one in late)
+    is_served = any(one.state == "alive" for one in _serving(status))
     if starts and age_s < STARTS_S and not lacks_databases:
         until = "kubectl may fail until enough servers are ready."
-        return _wait(f"k3s is not ready yet on {names}.", answers if _serving(status) else until)
+        return _wait(f"k3s is not ready yet on {names}.", answers if is_served else until)
     if age_s < SETTLES_S:
         return _wait(f"k3s does not answer on {names}.", _SETTLED)
     is_here = status.node.id in [one.id for one in late]
     cure = 'The line "waiting" says why.' if is_here else "`meshd status` there says why."
     if lacks_databases:
         cure = "Databases are missing: the error below says what to do."
-    elif _serving(status):
+    elif is_served:
         return _bad(f"k3s is not ready on {names}.", f"{answers} {cure}")
     return _bad(f"The cluster is stalled: k3s is not ready on {names}.", f"{_STALLED} {cure}")
 

@@ -371,9 +371,15 @@ def _k3s_of(node: Node, known: Known, now: Moment) -> tuple[K3sShown, bool]:
         is_unseen = node.observed is None
     else:
         is_here = known.since is not None and known.since[0] == "alive"
-        is_unseen = is_here and known.was_away and known.is_news(now.at)
+        is_old = known.node in _not_read_yet(node.directory)
+        is_unseen = is_old or (is_here and known.was_away and known.is_news(now.at))
     is_new_server = known.k3s.seat == "worker" and known.node in servers_of(node)
     return "waiting" if is_unseen or is_new_server else "ready", is_unseen
+
+
+def _not_read_yet(directory: Directory) -> frozenset[NodeId]:
+    """Return the neighbours of whom a meshd that has just started knows only what its disk held."""
+    return directory.behind if directory.is_early else frozenset()
 
 
 def _k3s_since_ms(record: K3sRecord | None) -> int | None:
@@ -394,10 +400,14 @@ def repair_of(node: Node) -> RepairStatus | None:
     outlook = outlook_now(node.directory, servers_of(node))
     if carer is None or outlook is None:
         return None
+    present = node.directory.present()
+    servers = (node.directory[one] for one in servers_of(node))
+    off = (one for one in servers if node.directory.state_of(one, present) == "failed")
+    plainer = {to_answer(one.name): f"Kubernetes to miss {one.name}, too" for one in off}
     return RepairStatus(
         by=carer.name,
         doing=outlook.doing or None,
-        waiting_for=outlook.waits or None,
+        waiting_for=plainer.get(outlook.waits, outlook.waits) or None,
         then=outlook.then or None,
         until_ms=outlook.until_ms or None,
     )
@@ -452,6 +462,7 @@ def _cluster(
     servers, plan = living_servers(node), node.standing.plan
     # What the ledger holds of the others may be from before this node started.
     fresh = present if node.observed is not None else present - {node.me}
+    fresh -= _not_read_yet(node.directory)
     records = [known.k3s for known in servers if known.k3s is not None and known.node in fresh]
     endpoint = vip.instead or (servers[0].endpoint if servers else None)
     if vip.address is not None and vip.problem is None:

@@ -23,7 +23,7 @@ from meshd.times import span
 
 @click.command()
 @output_option("table", "wide", "json", "yaml")
-@click.option("-w", "--watch", is_flag=True, help="Show it again whenever it changes.")
+@click.option("-w", "--watch", is_flag=True, help="Keep it current. Into a pipe: list the changes.")
 @click.option("--ledger", "with_ledger", is_flag=True, help="List the ledger's entries, too.")
 @run_dir_option
 def status(output: str, run_dir: Path, *, watch: bool, with_ledger: bool) -> int:
@@ -116,7 +116,7 @@ def _summary(content: Json, *, wide: bool) -> str:
     if repair.get("doing") or repair.get("waiting_for"):
         waits = f"waiting for {repair.get('waiting_for')}"
         lines.append(("servers", cell(repair.get("doing") or waits)))
-    lines.append(("vip", _vip(content["vip"])))
+    lines.append(("vip", _vip(content["vip"], is_old=node["phase"] == "starting")))
     if content.get("reports"):
         lines.append(("reports", cell(_reports(content))))
     ledger = content["ledger"]
@@ -215,13 +215,13 @@ def _phases(content: Json) -> str:
     return shown + (f" (attempt {genesis['generation']})" if genesis["generation"] > 1 else "")
 
 
-def _vip(vip: Json | None) -> str:
+def _vip(vip: Json | None, *, is_old: bool) -> str:
     if not vip or not vip["address"]:
         return "none configured"
     if vip.get("problem"):
         return f"{cell(vip['address'])} {cell(vip['problem'])}"
     if vip["holder"]:
-        return f"{cell(vip['address'])} held by {cell(vip['holder'])}"
+        return f"{cell(vip['address'])} {'was ' * is_old}held by {cell(vip['holder'])}"
     return f"{cell(vip['address'])} answers; which server has it is not known here"
 
 

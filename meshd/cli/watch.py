@@ -80,7 +80,16 @@ def changes(before: Json, after: Json) -> list[str]:
         was, now = old.get(what), new.get(what)
         if was != now:
             lines.append(f"{when:%Y-%m-%d %H:%M:%S}  {cell(what)}: {cell(was)} -> {cell(now)}")
+    if (headline := after.get("headline")) and _said(before) != _said(after):
+        said = f"{headline['title']} {headline['detail']}"
+        lines.append(f"{when:%Y-%m-%d %H:%M:%S}  {cell(said)}")
     return lines
+
+
+def _said(content: Json) -> tuple[object, ...]:
+    """Return what the first lines say, without a countdown."""
+    headline = _lasting(content).get("headline") or {}
+    return headline.get("title"), headline.get("detail"), headline.get("then")
 
 
 def _facts(content: Json) -> dict[str, object]:

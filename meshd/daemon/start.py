@@ -237,7 +237,7 @@ async def _serve(
         addresses = await nursery.start(mesh.run, events)
         _note_listening(opened, addresses)
         driver = Driver(
-            build=partial(_build_node, opened),
+            build=lambda facts: _build_node(opened, facts, k3s_runs=cluster.runs),
             facts=source.read(addresses, blocked()),
             mesh=mesh,
             cluster=cluster,
@@ -395,7 +395,7 @@ def _new_cluster(
     )
 
 
-def _build_node(opened: Opened, facts: Facts) -> Node:
+def _build_node(opened: Opened, facts: Facts, *, k3s_runs: bool = True) -> Node:
     """Return the node that the disk says this is."""
     saved = opened.store.load()
     network_id = opened.settings.network.network_id
@@ -412,6 +412,7 @@ def _build_node(opened: Opened, facts: Facts) -> Node:
         repair_after_s=opened.settings.repair_after_s,
         newcomer=Newcomer(root=opened.settings.network.cluster),
         cluster_name=opened.settings.cluster_name,
+        k3s_runs=k3s_runs,
         fleet_url=opened.settings.report_to and opened.settings.report_to.partition("#")[0],
         relaying=RelayWishes(
             named=opened.settings.relays, control_plane=opened.settings.relayed_control_plane

@@ -81,7 +81,7 @@ class Node:
 
     `entries` and `votes` are what the store held. `bounds` must equal those in `facts`. `rng` is
     for jitter and for choices that need no agreement. `newcomer` says how this node finds a cluster
-    that formed without it.
+    that formed without it. `k3s_runs` is false if there is no process of k3s, as after a boot.
     """
 
     def __init__(
@@ -101,6 +101,7 @@ class Node:
         newcomer: Newcomer = AT_ONCE,
         cluster_name: str | None = None,
         fleet_url: str | None = None,
+        k3s_runs: bool = True,
     ) -> None:
         assert facts.bounds == bounds
         self.me, self.network_id, self.cluster_name = signer.node_id, network_id, cluster_name
@@ -113,6 +114,7 @@ class Node:
         self._sites = SiteFinder(self.directory)
         self.order: ClusterOrder = NOTHING
         self.observed: K3sObserved | None = None
+        self._k3s_ran = k3s_runs
         self.shell_health: tuple[Finding, ...] = ()
         self.genesis = Genesis(
             signer,
@@ -199,7 +201,9 @@ class Node:
     def phase(self) -> NodePhase:
         """Where this node is on its way, as status shows it."""
         waits, directory = self.waiting_for, self.directory
-        is_unseen = self.observed is None and directory.is_early and directory[self.me].is_ready
+        has_booted = self.standing.formed and not (self._k3s_ran or directory.is_new)
+        is_old = has_booted or directory[self.me].is_ready
+        is_unseen = self.observed is None and directory.is_early and is_old
         started = self._started and not is_unseen  # What it knows of k3s is from an earlier life.
         return phase_of(self.genesis.state, seat=self.seat, waiting=waits, has_started=started)
 
@@ -470,6 +474,7 @@ class Node:
             held=self.directory[self.me].k3s,
             wait=self.wait,
             now=now,
+            k3s_ran=self._k3s_ran,
         )
         self._write_all(self._registers.due_k3s(self.directory, record, now.at), now)
 

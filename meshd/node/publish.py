@@ -196,13 +196,16 @@ def k3s_record(
     held: K3sRecord | None,
     wait: Wait | None,
     now: Moment,
+    k3s_ran: bool = True,
 ) -> K3sRecord:
     """Return what this node says of its k3s: what was read from k3s itself, and its wait.
 
     Until k3s was looked at in this life, what the last life saw, `held`, stands: the daemon having
-    been away says nothing about k3s.
+    been away says nothing about k3s. Unless `k3s_ran` says that there was none when it started.
     """
     before = held
+    if held is not None and not k3s_ran:
+        held = _without_k3s(held)
     ours = standing.plan if order.seat != "none" else None
     if held is not None and ours is not None and held.cluster_id not in ("", ours.cluster_id):
         held = None  # Of a generation that is over.
@@ -229,6 +232,20 @@ def k3s_record(
             "restarting": printable(seen.restarting) if seen.restarting else msgspec.UNSET,
             "since_ms": before.since_ms if before is not None and goes_on else now.wall_ms,
         }
+    )
+
+
+def _without_k3s(held: K3sRecord) -> K3sRecord:
+    """Return what is left of the last life's record where its k3s has ended, as in a power cut."""
+    return msgspec.structs.replace(
+        held,
+        state="starting" if held.state == "ready" else held.state,
+        was_ready=False,
+        endpoint=None,
+        voters=(),
+        nodes_ready=None,
+        vip_holder=None,
+        vip_here=None if held.vip_here is None else False,
     )
 
 

@@ -168,6 +168,7 @@ class PeerStart:
     forged: bytes = b""
     repair_after_s: float = 600.0
     network_id: str = NETWORK_ID
+    k3s_runs: bool = True
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -317,6 +318,7 @@ def boot_of(machine: Machine, bounds: Bounds, now: float, rng: Random) -> PeerSt
         hostile=machine.spec.hostile,
         forged=machine.forged,
         repair_after_s=machine.spec.repair_after_s,
+        k3s_runs=machine.k3s.running,
     )
 
 

@@ -75,6 +75,7 @@ def start_node(boot: PeerStart, *, kind: type[Node] = Node) -> Peer:
         entries=tuple(decode_entry(entry, NETWORK_ID) for entry in boot.entries),
         votes=boot.votes,
         repair_after_s=boot.repair_after_s,
+        k3s_runs=boot.k3s_runs,
     )
 
 

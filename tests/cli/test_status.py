@@ -387,6 +387,7 @@ def test_what_a_new_meshd_has_not_seen_yet_is_not_called_down(
     shown = meshd("status").out
     assert "control plane 0/2 ready (2 not seen)" in shown
     assert shown.count("was ready\n") == 2
+    assert "10.0.0.50 was held by n1\n" in shown
 
 
 def test_a_worker_that_is_kept_from_the_servers_is_marked(meshd: Meshd, daemon: FakeDaemon) -> None:

@@ -93,6 +93,22 @@ def test_a_countdown_is_no_change(watch: Watch) -> None:
     assert len(watch(answers, "-o", "json").out.splitlines()) == 1
 
 
+def test_without_a_terminal_a_new_first_line_is_a_change_and_its_countdown_is_not(
+    watch: Watch,
+) -> None:
+    off = [
+        {"tone": "wait", "title": "n1 is off.", "detail": f"In {left} s.", "until_ms": 9000}
+        for left in (9, 8)
+    ]
+    well = {"tone": "well", "title": "The cluster runs.", "detail": "It can lose 1 server."}
+    first = watch([FORMED]).out
+    later = watch([FORMED, *({**FORMED, "headline": one} for one in (*off, well))]).out
+    assert [line.split("  ", 1)[1] for line in later.removeprefix(first).splitlines()] == [
+        "n1 is off. In 9 s.",
+        "The cluster runs. It can lose 1 server.",
+    ]
+
+
 def test_yaml_is_one_document_for_each_change(watch: Watch) -> None:
     documents = list(yaml.safe_load_all(watch([WAITING, WAITING, FORMED], "-o", "yaml").out))
     assert documents == [WAITING, FORMED]

@@ -607,3 +607,29 @@ def test_a_machine_that_finds_a_running_cluster_does_not_speak_of_a_vote() -> No
     me, other = sorted(status.nodes, key=lambda one: one.path != "self")
     found = msgspec.structs.replace(status, nodes=(me, msgspec.structs.replace(other, k3s="ready")))
     assert told(found)[:2] == ("wait", f"k3s already runs on {other.name}.")
+
+
+def test_after_a_power_cut_no_k3s_is_ready_before_it_has_been_looked_at() -> None:
+    world = world_after.__wrapped__(120.0)
+    servers, _ = seats(world)
+    down(world, *range(len(world.machines)))
+    for one in servers:
+        world.machines[one].k3s.frozen = True  # On a slow board the first look takes seconds.
+        world.boot(world.machines[one])
+        for _ in range(20):
+            world.timeline.run_until(world.timeline.now + 0.1)
+            status = status_in(world, one)
+            assert not [n.name for n in status.nodes if (n.state, n.k3s) == ("alive", "ready")]
+            assert not status.cluster.nodes_ready
+            assert told(status)[1] == f"meshd has just started on {names(world, one)}."
+    assert status.vip.holder is None
+    assert not node_in(world, one).directory[status.node.id].is_ready
+
+
+def test_a_server_that_is_not_heard_yet_is_no_proof_that_the_cluster_answers() -> None:
+    world = world_after(120.0)
+    status = status_in(world, seats(world)[1][0])
+    starts = {"k3s": "starting", "k3s_since_ms": status.at_ms}
+    unheard = {"state": "suspect", "path": None, "since_before": True}
+    status = with_servers(status, starts, starts, unheard)
+    assert told(status)[2] == "kubectl may fail until enough servers are ready."
