@@ -190,10 +190,9 @@ def _show(shown: Json, snapshot: Path | None) -> None:
         told = f"restored from {snapshot.name} ({size:.1f} MiB), written {written} ago: what was "
         told += "written since is lost; a copy of what is on the disk is kept"
     click.echo(f"  database     {told}")
-    click.echo(f"  heard        {_listed(sorted(shown['alive']))}")
-    click.echo(
-        f"  given up     {_listed(dead)}" + (": what only they had written is lost" if dead else "")
-    )
+    click.echo(f"  heard from   {_listed(sorted(shown['alive']))}")
+    if dead:
+        click.echo(f"  given up     {_listed(dead)}: what only they had written is lost")
     if rejoin:
         click.echo(f"  joins again  {_listed(rejoin)}: the database there is set aside")
     _show_addresses(shown)

@@ -125,7 +125,9 @@ def shown(findings: Sequence[CheckResult], *, coloured: bool = False) -> str:
             lines.append(f"{'':<{width + 6}}  fix: {cell(one.fix)}")
     first = diagnosis(findings)
     if first is None:
-        return "\n".join([*lines, "", "nothing is wrong"])
+        return "\n".join(
+            [*lines, "", "no check found a fault; `meshd status` says how the cluster is"]
+        )
     return "\n".join([*lines, "", f"start with this check: {first.check}"])
 
 

@@ -64,7 +64,7 @@ def plan(
     query = [("lose", name) for name in lost] + [("add", str(add))] * bool(add)
     query += [("control_plane", str(control_plane))] * bool(control_plane)
     content = client.get("/v1/plan" + f"?{urlencode(query)}" * bool(query))
-    print_answer(content, output, _shown)
+    print_answer(content, output, partial(_shown, is_supposed=bool(query)))
     return 0 if content["works"] else 1
 
 
@@ -262,11 +262,12 @@ def _tell(done: Json, what: str) -> None:
     )
 
 
-def _shown(content: Json) -> str:
+def _shown(content: Json, *, is_supposed: bool = False) -> str:
     """Return the answer, what would be different, and the machines that change."""
     changes = [one for one in content["changes"] if one["text"] != content["answer"]]
     width = max((len(str(one["subject"])) for one in changes), default=0)
-    lines = [cell(content["answer"])]
+    then = "in that case " if is_supposed and content["formed"] else ""
+    lines = [then + cell(content["answer"])]
     lines += [f"  {cell(one['subject']):<{width}}  {cell(one['text'])}" for one in changes]
     moved = [one for one in content["nodes"] if one["role"] != one["then"]]
     if moved:

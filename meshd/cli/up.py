@@ -94,7 +94,7 @@ def up(
                 change.make()
             print(f"{'to do' if dry_run else 'done'}: {change.says}", flush=True)
     if not changes:
-        print("nothing to do: meshd is installed and runs")
+        print("nothing to do: meshd is installed and runs", flush=True)
     if not dry_run:
         # OpenRC does not wait until a daemon answers.
         steps = ADDED if is_new and not names_timeout else GOALS["ready"]

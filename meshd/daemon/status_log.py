@@ -68,7 +68,8 @@ class StatusLog:
         for item in health:
             wrong.setdefault(item.code, []).append(item)
         for code in [code for code in self._wrong if code not in wrong]:
-            yield LogLine("info", "mended", {"code": code, "text": self._wrong.pop(code)})
+            text = f"status no longer says: {self._wrong.pop(code)}"
+            yield LogLine("info", "mended", {"code": code, "text": text})
         for code, items in wrong.items():
             text = "; ".join(item.text for item in items)
             level: Literal["warning", "error"] = (

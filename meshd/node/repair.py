@@ -113,7 +113,7 @@ def _doing(step: RepairStep | Wait | None, charter: Charter, directory: Director
         case None | Wait():
             return ""
         case Restart():
-            return f"k3s on {directory.name(directory.me)} is restarted: {step.why}"
+            return f"k3s on {directory.name(directory.me)} is being restarted: {step.why}"
         case HandOver():
             return "the next step is handed to another server"
         case Unlabel():

@@ -16,7 +16,7 @@ DEAD = ("--confirm-dead", "n1", "--confirm-dead", "n2")
 SHOWN = f"""\
 reset of etcd's membership on n3, cluster {ID}:
   database     3.1 MiB, last written 2m05s ago; a copy of it is kept
-  heard        cell-1
+  heard from   cell-1
   given up     n1, n2: what only they had written is lost
   afterwards   control plane n3; it can lose none
 """

@@ -268,7 +268,9 @@ def test_with_a_healthy_daemon_nothing_is_wrong(
     found = examined(meshd)
     assert found["first"] is None
     assert {one["status"] for one in found["checks"]} == {"OK", "SKIP"}
-    assert meshd("doctor").out.endswith("nothing is wrong\n")
+    assert meshd("doctor").out.endswith(
+        "no check found a fault; `meshd status` says how the cluster is\n"
+    )
 
 
 def test_what_the_daemon_found_stands_in_the_same_order(

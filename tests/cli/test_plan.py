@@ -8,7 +8,7 @@ from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import FORMED, PLAN, ROTATION, STOLEN, TOKEN, FakeDaemon, Json
 
 TEXT = """\
-the cluster works, with 2 of 3 servers; it cannot lose a server
+in that case the cluster works, with 2 of 3 servers; it cannot lose a server
   address  10.0.0.50 moves from n1 to n2
 
 NODE  ROLE           THEN

@@ -121,7 +121,7 @@ def test_a_health_item_is_told_when_it_comes_changes_and_goes() -> None:
         [("warning", "health", "n2 is lost")],
         [],
         [("error", "health", "n2 is lost; n3 is lost")],
-        [("info", "mended", "n2 is lost; n3 is lost")],
+        [("info", "mended", "status no longer says: n2 is lost; n3 is lost")],
     ]
     assert said[0][0].fields["code"] == "MESH-3305"
     assert said[0][0].fields["fix"] == "mend it"
