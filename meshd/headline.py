@@ -197,6 +197,8 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
             works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
             works += _promise(status, [one for one in lost if one in servers]) if lost else ""
+            if lost and status.vip.answers is False:
+                works += " The virtual address does not answer just now."
         if not (lost or stopped):
             works += "".join(f" {text}" for text in _further_restarts(status))
         first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.

@@ -242,6 +242,7 @@ def _follow(client: Client, *, rolls_back: bool) -> None:
         click.echo(
             "  this server answers with the snapshot's data; any others join it by themselves"
         )
-        click.echo("done: `meshd wait --for ready` ends when the other servers are back")
+        click.echo("done. For about a minute kubectl may show pods as they were in the snapshot.")
+        click.echo("next: meshd wait --for ready")
     else:
         click.echo(f"done: epoch {last['epoch']}; `meshd status` shows which servers are back")

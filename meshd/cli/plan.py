@@ -64,8 +64,15 @@ def plan(
     query = [("lose", name) for name in lost] + [("add", str(add))] * bool(add)
     query += [("control_plane", str(control_plane))] * bool(control_plane)
     content = client.get("/v1/plan" + f"?{urlencode(query)}" * bool(query))
-    print_answer(content, output, partial(_shown, is_supposed=bool(query)))
+    print_answer(content, output, partial(_shown, case=_case(lost, add, control_plane)))
     return 0 if content["works"] else 1
+
+
+def _case(lost: tuple[str, ...], add: int, control_plane: int | None) -> str:
+    """Return how an answer begins that is not about the present."""
+    if add or control_plane:
+        return "after these changes, "
+    return f"after {'this loss' if len(lost) == 1 else 'these losses'}, " if lost else ""
 
 
 def _at_sites(status: Json, names: tuple[str, ...]) -> tuple[str, ...]:
@@ -262,12 +269,11 @@ def _tell(done: Json, what: str) -> None:
     )
 
 
-def _shown(content: Json, *, is_supposed: bool = False) -> str:
+def _shown(content: Json, *, case: str = "") -> str:
     """Return the answer, what would be different, and the machines that change."""
     changes = [one for one in content["changes"] if one["text"] != content["answer"]]
     width = max((len(str(one["subject"])) for one in changes), default=0)
-    then = "in that case " if is_supposed and content["formed"] else ""
-    lines = [then + cell(content["answer"])]
+    lines = [(case if content["formed"] else "") + cell(content["answer"])]
     lines += [f"  {cell(one['subject']):<{width}}  {cell(one['text'])}" for one in changes]
     moved = [one for one in content["nodes"] if one["role"] != one["then"]]
     if moved:

@@ -437,6 +437,9 @@ def reset_text(directory: Directory, record: SeatsRecord) -> str:
     dead = ", ".join(directory.name(node) for node in record.dead) or "nobody"
     restored = f", restored from {record.snapshot}" if record.snapshot else ""
     survivor = directory.name(record.survivor)
+    if record.snapshot and not record.dead:
+        did = f"took the cluster back to {record.snapshot} on {survivor}"
+        return f"epoch {record.epoch}, {utc(record.at_ms)}: {record.by} {did}{joins}"
     return (
         f"epoch {record.epoch}, {utc(record.at_ms)}: {record.by} reset etcd's membership on "
         f"{survivor}; the cluster continues with the database of {survivor}{restored}; "

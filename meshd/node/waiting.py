@@ -455,9 +455,16 @@ def _unheard_elsewhere(address: str, scene: _Scene) -> tuple[Finding, ...]:
     )
 
 
+_FIRST_LOOK = "meshd's first look at k3s"
+_TO_BE_READY = "k3s on this node to become ready"
+
+
 def _words(server: Known) -> str:
     record = server.k3s
-    return (record.waiting_for if record is not None else None) or "it does not say why"
+    said = record.waiting_for if record is not None else None
+    if said in (_FIRST_LOOK, _TO_BE_READY):
+        return "k3s is not ready yet"
+    return said or "it does not say why"
 
 
 def _names(nodes: Collection[Known]) -> str:
@@ -522,12 +529,12 @@ def _under_orders(
         if awaited == api_url(seat.node_ip):
             return _on_server(directory, plan, seat.node)
     if observed is None and directory[directory.me].is_ready:
-        return Wait("meshd's first look at k3s")
+        return Wait(_FIRST_LOOK)
     if observed is not None and observed.state == "ready" != observed.shown:
         return Wait("the other servers to stop k3s for the roll-back")
     if observed is None or observed.state != "ready":
         told = observed.waiting_for if observed is not None else None
-        told = told or "k3s on this node to become ready"
+        told = told or _TO_BE_READY
         lost = _lost_majority(directory, plan) if genesis.phase == "formed" else None
         lost = lost or _no_way(directory, plan)
         here = told if told.startswith("k3s") else f"k3s here: {told}"

@@ -8,7 +8,7 @@ from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import FORMED, PLAN, ROTATION, STOLEN, TOKEN, FakeDaemon, Json
 
 TEXT = """\
-in that case the cluster works, with 2 of 3 servers; it cannot lose a server
+after these changes, the cluster works, with 2 of 3 servers; it cannot lose a server
   address  10.0.0.50 moves from n1 to n2
 
 NODE  ROLE           THEN
@@ -227,3 +227,9 @@ def test_a_site_is_named_by_one_of_its_machines(meshd: Meshd, daemon: FakeDaemon
     assert meshd("plan", "--lose-site", "n3").code == 0
     assert daemon.requests[-1] == "/v1/plan?lose=in1&lose=in3"
     assert meshd("plan", "--lose-site", "x9").code == 2
+
+
+@pytest.mark.usefixtures("daemon")
+def test_only_an_answer_about_the_present_reads_like_one(meshd: Meshd) -> None:
+    assert meshd("plan").out.startswith("the cluster works")
+    assert meshd("plan", "--lose", "n1").out.startswith("after this loss, the cluster works")

@@ -156,7 +156,7 @@ def test_with_every_database_gone_a_snapshot_takes_their_place(
     roles = {name: status_of(built, name)["node"]["role"] for name in built.known.names()}
     assert {name for name, role in roles.items() if role == "control-plane"} == {chosen, *others}
     events = bench.demo("exec", others[0], "--", "meshd", "events").out
-    assert f"the database of {chosen}, restored from kept.db;" in " ".join(events.split())
+    assert f"took the cluster back to kept.db on {chosen};" in " ".join(events.split())
 
 
 def test_a_cluster_that_works_goes_back_to_a_snapshot(

@@ -633,3 +633,13 @@ def test_a_server_that_is_not_heard_yet_is_no_proof_that_the_cluster_answers() -
     unheard = {"state": "suspect", "path": None, "since_before": True}
     status = with_servers(status, starts, starts, unheard)
     assert told(status)[2] == "kubectl may fail until enough servers are ready."
+
+
+def test_a_cluster_that_works_says_when_its_address_does_not_answer() -> None:
+    world = world_after.__wrapped__(120.0)
+    (server, other, _), _ = seats(world)
+    down(world, server)
+    status = status_in(world, other)
+    assert "virtual address" not in told(status)[2]
+    silent = msgspec.structs.replace(status, vip=msgspec.structs.replace(status.vip, answers=False))
+    assert told(silent)[2].endswith(" The virtual address does not answer just now.")
