@@ -214,6 +214,7 @@ class K3sRecord(msgspec.Struct, frozen=True, kw_only=True):
     calls: Omitted = msgspec.UNSET  # `Reset.call` of a roll-back under way on this node.
     paused_for: Omitted = msgspec.UNSET  # Another's `calls`, for which k3s is down and stays so.
     no_database: bool | msgspec.UnsetType = msgspec.UNSET  # Of a server of a formed cluster.
+    shutdown: bool | msgspec.UnsetType = msgspec.UNSET  # k3s has stopped for a planned shutdown.
     since_ms: int = 0  # When it came into this state, by that node's wall clock; 0: not known.
     waiting_on: _Servers = ()  # Who could end its wait, as far as it knows.
 
