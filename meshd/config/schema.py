@@ -329,6 +329,15 @@ class Settings:
         default=600,  # A machine that reboots, or gets new memory, is back by then.
         shown="10m",
     )
+    failover: values.Failover = setting(
+        "p2p.meshd.failover_after",
+        values.failover,
+        "How long a machine may be down before its pods without state are moved. With never, it is "
+        "only taken out of its Services. With off, meshd leaves all that to Kubernetes, and adds "
+        "no second CoreDNS or Traefik.",
+        default=values.Failover(),
+        shown="10s",
+    )
     ALLOW = Key(
         "p2p.meshd.allow",
         values.list_of(values.text),

@@ -170,6 +170,38 @@ def patience_s(tree: Tree) -> float:
     return max(seconds, REPAIR_AFTER_MIN_S) if seconds else math.inf
 
 
+@dataclass(frozen=True, slots=True)
+class Failover:
+    """What meshd does for applications when a machine is down.
+
+    Args:
+        evict_after_s: how long it waits until it moves pods; None: it only removes endpoints.
+    """
+
+    is_on: bool = True
+    evict_after_s: float | None = 10.0
+
+
+FAILOVER_AFTER_MIN_S = 5
+"""In less time meshd cannot tell whether several machines fell silent together."""
+
+
+@reader(
+    "a duration such as 10s or 2m, never, or off",
+    {"type": ["string", "boolean"], "pattern": f"^(never|off|(?=.){FORM})$"},
+)
+def failover(tree: Tree) -> Failover:
+    """Read the wait before pods are moved. Tools for YAML 1.1 rewrite off as false."""
+    fix = f"write a duration of at least {FAILOVER_AFTER_MIN_S}s, such as 10s or 2m; never; or off"
+    scalar = _scalar(tree, fix)
+    if scalar.text.lower() in ("off", "false", "never"):
+        return Failover(is_on=scalar.text.lower() == "never", evict_after_s=None)
+    seconds = seconds_in(scalar.text)
+    if seconds is None or seconds < FAILOVER_AFTER_MIN_S:
+        raise Unfit(_found(scalar), fix)
+    return Failover(evict_after_s=seconds)
+
+
 @reader("a rate such as 50Mbit", {"type": "string", "pattern": "^([1-9][0-9]{0,5}[kMG]bit)?$"})
 def rate(tree: Tree) -> int:
     """Read a rate as bytes a second."""

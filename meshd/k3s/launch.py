@@ -28,6 +28,10 @@ from roles import ClusterPlan
 
 _DEFAULT_PATHS = K3sPaths()
 
+ELECTION_TIMEOUT_MS = 2500
+"""Half of k3s' own, and the least that etcd takes with k3s' heartbeat of 500 ms. A new leader is
+then there before a failover needs one. etcd's own default is 1000."""
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class K3sIdentity:
@@ -40,6 +44,7 @@ class K3sIdentity:
         subnet: the one of `node_ip`, if known: machines that come later are there, too.
         lan_ip: the machine's own address, if `node_ip` is on the overlay: people ask there.
         version: of the binary, if it says one.
+        is_slow: its processor is that of an old board.
     """
 
     node_name: str
@@ -53,6 +58,7 @@ class K3sIdentity:
     subnet: str | None = None
     lan_ip: str | None = None
     version: str = ""
+    is_slow: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -150,6 +156,7 @@ def drop_in(
             # Nobody asks it there, and for two RSA keys of that port each start of k3s takes about
             # a second of processor time. k3s shows its metrics on the kubelet's port.
             says[f"{own}+"] = ["secure-port=0"]
+        says |= _election_timeout(order, settings, machine, given)
         asked = [flag for flag in _RANGES if flag in given or _says(settings.k3s, flag)]
         says |= {} if asked else ipv6_ranges(order.plan)
     if machine.paths.data_dir != _DEFAULT_PATHS.data_dir:
@@ -158,6 +165,16 @@ def drop_in(
         says["write-kubeconfig"] = str(machine.paths.kubeconfig)
     text = yaml.safe_dump(says, sort_keys=True)
     return f"# Written by meshd; changes are overwritten.\n{text}".encode()
+
+
+def _election_timeout(
+    order: ClusterOrder, settings: Settings, machine: K3sIdentity, given: Collection[str]
+) -> dict[str, object]:
+    """Return etcd's shorter election timeout, for a LAN on which the user does not tune etcd."""
+    is_tuned = settings.k3s.replace_args or _says(settings.k3s, "etcd-arg") or "etcd-arg" in given
+    if is_tuned or machine.is_slow or order.overlay is not None or not settings.failover.is_on:
+        return {}
+    return {"etcd-arg+": [f"election-timeout={ELECTION_TIMEOUT_MS}"]}
 
 
 def ipv6_ranges(plan: ClusterPlan) -> dict[str, object]:

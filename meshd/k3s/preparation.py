@@ -21,6 +21,7 @@ from ledger import NodeId
 from meshd.config.schema import KubeVip, Settings
 from meshd.events import ClusterOrder
 from meshd.host.files import make_folder, remove_file, write_whole
+from meshd.host.speed import stretch
 from meshd.k3s import agreed, gate, manifests, next_start
 from meshd.k3s.credentials import CandidateSecrets, commitment_of
 from meshd.k3s.launch import (
@@ -245,6 +246,7 @@ class Preparation:
             subnet=surroundings.subnet_of(node_ip),
             lan_ip=surroundings.node_ip if plan.network == "overlay" else None,
             version=surroundings.version,
+            is_slow=stretch() > 1,
         )
 
     def _program(self, surroundings: Surroundings) -> Path | None:

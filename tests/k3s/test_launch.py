@@ -9,6 +9,7 @@ import yaml
 
 from ledger import NodeId
 from meshd.config.schema import K3sArguments, KubeVip, Settings
+from meshd.config.values import Failover
 from meshd.events import ClusterOrder
 from meshd.k3s.launch import K3sIdentity, Launch, drop_in, joining_token, launch, origin
 from meshd.k3s.manifests import cluster_mark, kube_vip_daemon_set, kube_vip_static_pod
@@ -227,7 +228,22 @@ def test_replaced_arguments_leave_out_what_is_only_suggested() -> None:
     kept = yaml.safe_load(drop_in(server(), SETTINGS, machine(N2)))
     settings = replace(SETTINGS, k3s=K3sArguments(replace_args=True))
     left = yaml.safe_load(drop_in(server(), settings, machine(N2)))
-    assert kept == left | {"flannel-iface": "eth7", f"{CLOUD}+": ["secure-port=0"]}
+    suggested = {"flannel-iface": "eth7", f"{CLOUD}+": ["secure-port=0"]}
+    assert kept == left | suggested | {"etcd-arg+": ["election-timeout=2500"]}
+
+
+def test_etcd_keeps_the_election_timeout_of_k3s_where_a_shorter_one_may_not_fit() -> None:
+    def is_shortened(order=None, settings=SETTINGS, node=None, given=()):
+        content = drop_in(order or server(), settings, node or machine(N2), given=given)
+        return "etcd-arg+" in yaml.safe_load(content)
+
+    own = K3sArguments(args=("--etcd-arg=heartbeat-interval=1000",))
+    assert is_shortened()
+    assert not is_shortened(node=replace(machine(N2), is_slow=True))
+    assert not is_shortened(order=replace(server(), overlay="100.64.0.2"))
+    assert not is_shortened(settings=replace(SETTINGS, k3s=own))
+    assert not is_shortened(given=["etcd-arg"])
+    assert not is_shortened(settings=replace(SETTINGS, failover=Failover(is_on=False)))
     # A worker has arguments of its own.
     assert b"flannel-iface" in drop_in(worker(), settings, machine(N4))
 

@@ -1,5 +1,7 @@
 # Written by meshd; changes are overwritten.
 agent-token-file: /var/lib/meshd/cluster/agent-token
+etcd-arg+:
+- election-timeout=2500
 flannel-iface: eth7
 kube-cloud-controller-manager-arg+:
 - secure-port=0
