@@ -95,7 +95,7 @@ class FactsObserved:
 class OwnStatement:
     """What else this node says about itself, as the whole register `node/<id>/<name>`."""
 
-    name: Literal["ports", "excludes", "leaves", "secured"]
+    name: Literal["ports", "excludes", "leaves", "secured", "unreachable"]
     record: PortsRecord | Counted | tuple[NodeId, ...] | bool
 
 

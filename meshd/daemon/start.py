@@ -71,7 +71,9 @@ from meshd.identity import (
 )
 from meshd.k3s.controller import K3sCluster
 from meshd.k3s.credentials import Candidacy
+from meshd.k3s.failover.controller import run_failover
 from meshd.k3s.leaving import forget_leaving
+from meshd.k3s.paths import K3sPaths
 from meshd.k3s.state import in_formed_cluster
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.keyring import Keyring
@@ -253,8 +255,7 @@ async def _serve(
         past = partial(keep_past, driver, opened.store, Screen(run_dir), read_moment=read_moment)
         nursery.start_soon(past)
         nursery.start_soon(follow_relay, mesh.relay, opened.tally, driver.tell)
-        nursery.start_soon(cluster.run, events)
-        nursery.start_soon(cluster.stages.run, driver.tell)
+        nursery.start_soon(_run_k3s, settings, cluster, driver, events)
         keep_facts = partial(watch_facts, log=opened.log, hide=opened.daemon_log.hide)
         nursery.start_soon(keep_facts, source, blocked, driver, mesh, events)
         looks: Looks = {
@@ -277,6 +278,16 @@ async def _serve(
         nursery.start_soon(follow_moves, lambda: driver.node, operations.reset, opened.log)
         nursery.start_soon(_answer, view, operations, driver, sockets)
         nursery.start_soon(keep_told, run_dir / "meshd.sock")
+
+
+async def _run_k3s(
+    settings: Settings, cluster: K3sCluster, driver: Driver[Node], events: EventSink
+) -> None:
+    """Run k3s on this machine, the stages of its cloud-config, and the failover controller."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(cluster.run, events)
+        nursery.start_soon(cluster.stages.run, driver.tell)
+        nursery.start_soon(run_failover, settings.failover, driver, events, K3sPaths())
 
 
 async def _watch_and_report(

@@ -55,8 +55,20 @@ def event_of(step: Deeds, me: NodeId, seats: Iterable[Seat], wall_ms: int) -> di
         return None
     if name is None:
         return None
-    stamp = f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
-    digest = hashlib.sha256(f"{stamp[:13]} {why}".encode()).hexdigest()[:16]
+    return node_event(name, reason, why, wall_ms, key=timestamp(wall_ms)[:13])
+
+
+def timestamp(wall_ms: int) -> str:
+    """Return a time as Kubernetes writes it."""
+    return f"{datetime.fromtimestamp(wall_ms / 1000, UTC):%Y-%m-%dT%H:%M:%SZ}"
+
+
+def node_event(
+    name: str, reason: str, why: str, wall_ms: int, *, key: str, kind: str = "Normal"
+) -> dict[str, Any]:
+    """Return an Event of a Node. Kubernetes takes only one with the same `key` and text."""
+    stamp = timestamp(wall_ms)
+    digest = hashlib.sha256(f"{key} {why}".encode()).hexdigest()[:16]
     return {
         "apiVersion": "v1",
         "kind": "Event",
@@ -65,7 +77,7 @@ def event_of(step: Deeds, me: NodeId, seats: Iterable[Seat], wall_ms: int) -> di
         "involvedObject": {"apiVersion": "v1", "kind": "Node", "name": name, "uid": name},
         "reason": reason,
         "message": why,
-        "type": "Normal",
+        "type": kind,
         "source": {"component": "meshd"},
         "firstTimestamp": stamp,
         "lastTimestamp": stamp,

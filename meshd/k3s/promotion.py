@@ -31,12 +31,12 @@ async def promote(tls: Path, member: int, *, port: int = ETCD_PORT) -> bool:
         member: its id in etcd.
         port: of etcd.
     """
-    return await _ask("Cluster/MemberPromote", tls, member, port)
+    return await _ask("Cluster/MemberPromote", tls, _member(member), port)
 
 
 async def remove(tls: Path, member: int, *, port: int = ETCD_PORT) -> bool:
     """Return whether etcd on this machine has let the member go just now; see `promote`."""
-    return await _ask("Cluster/MemberRemove", tls, member, port)
+    return await _ask("Cluster/MemberRemove", tls, _member(member), port)
 
 
 async def lead(tls: Path, member: int, *, after: str | None = None, port: int = ETCD_PORT) -> bool:
@@ -45,7 +45,13 @@ async def lead(tls: Path, member: int, *, after: str | None = None, port: int = 
     Only the leader itself lets another one lead; see `promote`. None: the one on this machine.
     """
     places = HERE if after is None else (after,)
-    return await _ask("Maintenance/MoveLeader", tls, member, port, places)
+    return await _ask("Maintenance/MoveLeader", tls, _member(member), port, places)
+
+
+async def delete_key(tls: Path, key: str, *, port: int = ETCD_PORT) -> bool:
+    """Return whether etcd on this machine no longer has that key; see `promote`."""
+    encoded = key.encode()
+    return await _ask("KV/DeleteRange", tls, b"\x0a" + _varint(len(encoded)) + encoded, port)
 
 
 def client_for(base: str, context: ssl.SSLContext) -> httpx.AsyncClient:
@@ -57,13 +63,14 @@ def client_for(base: str, context: ssl.SSLContext) -> httpx.AsyncClient:
     )
 
 
-async def _ask(call: str, tls: Path, member: int, port: int, places: Sequence[str] = HERE) -> bool:
+async def _ask(
+    call: str, tls: Path, message: bytes, port: int, places: Sequence[str] = HERE
+) -> bool:
     """Return whether the first etcd that answers at these addresses did it."""
     import httpx  # noqa: PLC0415 - As above.
 
-    # One field of one message (etcd api/etcdserverpb/rpc.proto, the same in all three requests)
-    # needs no gRPC package, and HTTP/2 is there: the API's server brings h2, and httpx imports it.
-    message = b"\x08" + _varint(member)
+    # A message of one field (etcd api/etcdserverpb/rpc.proto) needs no gRPC package, and HTTP/2 is
+    # there: the API's server brings h2, and httpx imports it.
     try:
         context = trusting(tls / "etcd" / "server-ca.crt")
         context.load_cert_chain(tls / "etcd" / "client.crt", tls / "etcd" / "client.key")
@@ -82,6 +89,11 @@ async def _ask(call: str, tls: Path, member: int, port: int, places: Sequence[st
         # A refusal has no message.
         return answer.status_code == httpx.codes.OK and answer.content != b""
     return False
+
+
+def _member(member: int) -> bytes:
+    """Return the message of all three requests about a member."""
+    return b"\x08" + _varint(member)
 
 
 def _varint(number: int) -> bytes:

@@ -1,8 +1,8 @@
 """What this node knows of every node: its link to it, and the records that node published.
 
 Invariant: only what a node itself signed is in `facts`, `k3s`, `ports`, `outlook`, `leaves`,
-`secured`, `excludes` and `neighbours`; only what this node saw itself in `connected`, `link`,
-`path`, `rtt_ms` and `clock_epoch_ms`.
+`secured`, `unreachable`, `excludes` and `neighbours`; only what this node saw itself in
+`connected`, `link`, `path`, `rtt_ms` and `clock_epoch_ms`.
 """
 
 from __future__ import annotations
@@ -58,6 +58,7 @@ _ASIDE = frozenset(
         "clock_epoch_ms",
         "neighbours",
         "rtt_ms",
+        "unreachable",
     }
 )
 """Attributes that affect no order, except through the others."""
@@ -75,6 +76,7 @@ class Known:
     ports: PortsRecord = NO_PORTS
     outlook: Outlook | None = None  # If it cares for the seats, or did.
     is_outside: bool = False  # It neither stays, by the roll, nor has the newest token yet.
+    unreachable: tuple[NodeId, ...] = ()  # Silent machines that answer none of its probes.
     leaves: bool = False  # It was taken out of its cluster there, with `meshd reset`.
     secured: tuple[NodeId, ...] = ()  # Stolen servers that its operator has dealt with.
     excludes: frozenset[NodeId] = frozenset()  # Whose votes do not count there, by an operator.

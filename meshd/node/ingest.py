@@ -224,7 +224,7 @@ class EntriesRead:
                 pass
         return []
 
-    def _take_record(self, author: NodeId, name: str, value: bytes) -> list[Learn | Note]:
+    def _take_record(self, author: NodeId, name: str, value: bytes) -> list[Learn | Note]:  # noqa: C901 - One case a record.
         """Take in what a node says of itself."""
         match name:
             case "facts":
@@ -245,6 +245,8 @@ class EntriesRead:
                 self.directory[author].outlook = sound(_OUTLOOK.decode(value))
             case "roll":
                 self.rolls.take(author, f"node/{author}/{name}", value)
+            case "unreachable":
+                self.directory[author].unreachable = _NODES.decode(value)
             case "leaves":
                 self.directory[author].leaves = _LEAVES.decode(value)
             case "secured":

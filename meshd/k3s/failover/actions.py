@@ -1,0 +1,255 @@
+"""The steps of a failover, as writes to Kubernetes.
+
+Invariant: nothing here has to be undone. A kubelet that lives rewrites its pods' and its Node's
+status within 10 s, and Kubernetes' controllers follow. No pod is deleted by force.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection
+from dataclasses import dataclass
+
+from meshd.k3s.failover.client import KubeClient
+from meshd.k3s.failover.pods import (
+    SERVICE_LABEL,
+    UNREACHABLE_TAINT,
+    Json,
+    Pinned,
+    condition_of,
+    controller_of,
+    is_ready,
+    pod_name_of,
+    ready_endpoints,
+    removable_pods,
+    why_not_movable,
+)
+
+_LEASES = "/apis/coordination.k8s.io/v1/namespaces/{}/leases/{}"
+_SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
+_LEADER_LEASES = ("kube-controller-manager", "kube-scheduler")
+_DEFAULT_LEASE_S = 15  # A user who chose a longer Lease has a holder that waits longer, too.
+_REASON = "MeshdFailover"
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Machine:
+    """The machine that is down; `name` is what operators call it."""
+
+    name: str
+    node_name: str
+    hostname: str
+    address: str
+    is_server: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Eviction:
+    """The pods, as namespace/name, that were deleted, and those that were left to Kubernetes."""
+
+    deleted: tuple[str, ...]
+    pinned: tuple[str, ...]
+
+
+class NodeFailover:
+    """Takes the steps for one outage of one machine. Each may raise `ApiError`, and be repeated.
+
+    Args:
+        delete_key: deletes a key in etcd, and returns whether etcd did so.
+        timestamp: returns the time as Kubernetes writes it.
+    """
+
+    def __init__(
+        self,
+        machine: Machine,
+        api: KubeClient,
+        *,
+        delete_key: Callable[[str], Awaitable[bool]],
+        timestamp: Callable[[], str],
+    ) -> None:
+        self._machine, self._api = machine, api
+        self._delete_key, self._timestamp = delete_key, timestamp
+        self._node_lease = _LEASES.format("kube-node-lease", machine.node_name)
+        self._leases: dict[str, Json | None] = {}  # By path, as first read during this outage.
+        self._deleted: set[str] = set()
+        self.removed: set[str] = set()
+        """The pods, as namespace/name, that this server took out of their Services."""
+
+    async def remove_endpoints(self, down: Collection[str]) -> None:
+        """Take the machine out of every Service that has a ready endpoint elsewhere.
+
+        Args:
+            down: the names of all Nodes that are down.
+        """
+        pods = await self._list_pods()
+        namespaces = {pod["metadata"]["namespace"] for pod in pods}
+        # Every request of a customer needs DNS and the Ingress.
+        for namespace in sorted(namespaces, key=lambda name: (name != "kube-system", name)):
+            there = [pod for pod in pods if pod["metadata"]["namespace"] == namespace]
+            await self._remove_endpoints_in(namespace, there, down)
+        if self._machine.is_server:
+            await self._remove_api_endpoint()
+        leaders = (_LEASES.format("kube-system", name) for name in _LEADER_LEASES)
+        for path in (self._node_lease, *leaders):
+            self._leases[path] = await self._api.get(path)
+
+    async def release_leases(self) -> list[str]:
+        """Release the leader Leases that the machine has stopped renewing; return their names."""
+        released = []
+        for name in _LEADER_LEASES:
+            path = _LEASES.format("kube-system", name)
+            lease = await self._api.get(path)
+            if lease is None or lease != self._leases.get(path):
+                continue
+            holder = (lease["spec"].get("holderIdentity") or "").rpartition("_")[0]  # HOST_UUID.
+            is_default = lease["spec"].get("leaseDurationSeconds") == _DEFAULT_LEASE_S
+            if is_default and _short(holder) == _short(self._machine.hostname):
+                # As client-go's leader election releases a Lease.
+                free = {"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}
+                await self._api.patch(path, lease, free)
+                released.append(name)
+        return released
+
+    async def evict_pods(self) -> Eviction | None:
+        """Mark the Node unreachable and delete its movable pods; None if its kubelet is alive."""
+        lease = await self._api.get(self._node_lease)
+        before, self._leases[self._node_lease] = self._leases.get(self._node_lease), lease
+        if lease != before:
+            return None
+        pods = await self._list_pods()
+        # Kubernetes marks the pods only when it changes the Node's condition itself.
+        for pod in filter(is_ready, pods):
+            await self._mark_not_ready(pod)
+        await self._mark_node_unreachable()
+        pinned = []
+        for pod in pods:
+            if "deletionTimestamp" in pod["metadata"]:
+                continue
+            if await self._find_pin(pod) is None:
+                self._deleted.add(_name_of(pod))
+                same = {"preconditions": {"uid": pod["metadata"]["uid"]}}
+                await self._api.call("DELETE", _path_of(pod), same)
+            elif (controller_of(pod) or {}).get("kind") not in ("DaemonSet", "Node"):
+                pinned.append(_name_of(pod))
+        return Eviction(tuple(sorted(self._deleted)), tuple(sorted(pinned)))
+
+    async def _list_pods(self) -> list[Json]:
+        name = self._machine.node_name
+        return [
+            pod
+            for pod in await self._api.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{name}")
+            if pod["spec"].get("nodeName") == name
+            if pod["status"].get("phase") not in ("Succeeded", "Failed")
+        ]
+
+    async def _remove_endpoints_in(
+        self, namespace: str, pods: list[Json], down: Collection[str]
+    ) -> None:
+        services = await self._api.items(f"/api/v1/namespaces/{namespace}/services")
+        ignored = {
+            service["metadata"]["name"]
+            for service in services
+            if service["spec"].get("publishNotReadyAddresses")
+        }
+        slices = [
+            one
+            for one in await self._api.items(_SLICES.format(namespace))
+            if one["metadata"].get("labels", {}).get(SERVICE_LABEL) not in ignored
+        ]
+        names = removable_pods(slices, self._machine.node_name, down)
+        # The pods first: else the EndpointSlice controller puts their endpoints back.
+        for pod in pods:
+            if pod["metadata"]["name"] in names and is_ready(pod):
+                self.removed.add(_name_of(pod))  # First: a write may take effect without an answer.
+                await self._mark_not_ready(pod)
+        # That controller may have died with the machine, so the slices are written here, too.
+        for one in slices:
+            if any(pod_name_of(endpoint) in names for endpoint in ready_endpoints(one)):
+                await self._mark_endpoints(namespace, one["metadata"]["name"], names)
+
+    async def _mark_endpoints(self, namespace: str, name: str, pods: Collection[str]) -> None:
+        path = f"{_SLICES.format(namespace)}/{name}"
+        one = await self._api.get(path)
+        stale = [each for each in ready_endpoints(one or {}) if pod_name_of(each) in pods]
+        for endpoint in stale:
+            unready = {"ready": False, "serving": False}
+            endpoint["conditions"] = endpoint.get("conditions", {}) | unready
+        if one is not None and stale:
+            await self._api.patch(path, one, {"endpoints": one["endpoints"]})
+
+    async def _remove_api_endpoint(self) -> None:
+        """Take a server out of the Service `kubernetes`, as its own orderly exit would.
+
+        While its record is in etcd, the other API servers put it back. One that lives writes the
+        record again within 10 s (kubernetes pkg/controlplane/reconcilers/lease.go).
+        """
+        path, address = f"{_SLICES.format('default')}/kubernetes", self._machine.address
+        one = await self._api.get(path)
+        endpoints = ready_endpoints(one or {})
+        others = [each for each in endpoints if address not in each["addresses"]]
+        if one is not None and 0 < len(others) < len(endpoints):
+            # Should that fail, the record expires by itself within 15 s.
+            await self._delete_key(f"/registry/masterleases/{address}")
+            await self._api.patch(path, one, {"endpoints": others})
+
+    async def _mark_not_ready(self, pod: Json) -> None:
+        await self._set_ready(f"{_path_of(pod)}/status", pod, "False")
+
+    async def _mark_node_unreachable(self) -> None:
+        """Set condition and taint, so that no replacement is scheduled on the same Node.
+
+        The node lifecycle controller removes the taint when the Node is Ready again.
+        """
+        path = f"/api/v1/nodes/{self._machine.node_name}"
+        node = await self._api.get(path)
+        if node is not None and (condition_of(node) or {}).get("status") != "Unknown":
+            node = await self._set_ready(f"{path}/status", node, "Unknown")
+        if node is None:
+            return
+        taints = node["spec"].get("taints") or []
+        if not any(
+            (one["key"], one["effect"]) == (UNREACHABLE_TAINT, "NoSchedule") for one in taints
+        ):
+            taint = {"key": UNREACHABLE_TAINT, "effect": "NoSchedule"}
+            await self._api.patch(path, node, {"spec": {"taints": [*taints, taint]}})
+
+    async def _set_ready(self, path: str, thing: Json, status: str) -> Json | None:
+        ready = (condition_of(thing) or {"type": "Ready"}) | {
+            "status": status,
+            "reason": _REASON,
+            "message": f"meshd: {self._machine.node_name} is unreachable or shutting down",
+            "lastTransitionTime": self._timestamp(),
+        }
+        others = [one for one in thing["status"].get("conditions") or () if one["type"] != "Ready"]
+        return await self._api.patch(path, thing, {"status": {"conditions": [*others, ready]}})
+
+    async def _find_pin(self, pod: Json) -> Pinned | None:
+        """Return why the pod stays, reading its owners only if that depends on them."""
+        owner = controller_of(pod)
+        if (pin := why_not_movable(pod, None)) is not None or owner is None:
+            return pin
+        apps = f"/apis/apps/v1/namespaces/{pod['metadata']['namespace']}"
+        replica_set = await self._api.get(f"{apps}/replicasets/{owner['name']}")
+        if replica_set is None:
+            return Pinned.OWNER
+        parent = controller_of(replica_set)
+        if parent is None:
+            return None
+        is_deployment = parent["kind"] == "Deployment"
+        found = (
+            await self._api.get(f"{apps}/deployments/{parent['name']}") if is_deployment else None
+        )
+        if found is None:
+            return Pinned.STRATEGY
+        return why_not_movable(pod, found["spec"].get("strategy", {}).get("type", "RollingUpdate"))
+
+
+def _short(hostname: str) -> str:
+    return hostname.partition(".")[0].lower().replace("_", "-")
+
+
+def _name_of(pod: Json) -> str:
+    return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
+
+
+def _path_of(pod: Json) -> str:
+    return f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"

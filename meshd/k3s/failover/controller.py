@@ -1,0 +1,222 @@
+"""The failover controller: runs the probes, publishes their results, and takes the due steps.
+
+It runs on every machine, and no leader is elected for it: the leader might be the dead machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Protocol
+
+import structlog
+import trio
+
+from ledger import NodeId
+from meshd.config.values import Failover
+from meshd.contracts import EventSink
+from meshd.errors import MeshdError
+from meshd.events import OwnStatement
+from meshd.firewall import API_PORT, MESH_PORT
+from meshd.host.clock import read_moment
+from meshd.host.tcp_probe import knock
+from meshd.k3s.cluster_api import ClusterApi
+from meshd.k3s.failover import replicas
+from meshd.k3s.failover.actions import Machine
+from meshd.k3s.failover.client import ApiError, KubeClient
+from meshd.k3s.failover.detector import PROBE_TIMEOUT_S, ClusterView
+from meshd.k3s.failover.rule import FailoverRule, Outage, Step
+from meshd.k3s.failover.sockets import abort_connections
+from meshd.k3s.failover.steps import ELECTION_S, Context, OutageSteps
+from meshd.k3s.failover.view import build_view, machine_of
+from meshd.k3s.paths import K3sPaths
+from meshd.k3s.promotion import delete_key
+from meshd.node import Node
+
+KUBELET_PORT = 10250
+SECOND_PROBE_AFTER_S = 0.25
+POLL_S, SLOW_POLL_S = 0.1, 2.0
+ABORT_INTERVAL_S = 0.25
+ABORT_FOR_S = 15.0  # k3s dials a dead server again until it has left the API's endpoints.
+REPLICAS_INTERVAL_S, REPLICAS_INTERVAL_MAX_S = 2.0, 600.0
+
+_LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
+
+
+class Daemon(Protocol):
+    """The part of `meshd.daemon.drive.Driver` that is used here."""
+
+    node: Node
+    turned: trio.lowlevel.ParkingLot
+
+    async def tell(self, kind: str, text: str) -> None:
+        """Put a line into log and history."""
+
+
+async def run_failover(
+    settings: Failover, daemon: Daemon, events: EventSink, paths: K3sPaths
+) -> None:
+    """Keep applications reachable when machines fail, until cancelled."""
+    if settings.is_on:
+        await FailoverController(settings, daemon, events, paths).run()
+        return
+    await daemon.turned.park()
+    if daemon.node.directory[daemon.node.me].unreachable:  # From before it was turned off.
+        await events.send(OwnStatement("unreachable", ()))
+
+
+async def probe(address: str) -> bool:
+    """Return whether the kernel at an address answers, if only by refusing.
+
+    A firewall may drop one of the two ports. The kubelet's comes second, as it logs each probe.
+    """
+    answered = False
+
+    async def probe_port(port: int, delay_s: float) -> None:
+        nonlocal answered
+        await trio.sleep(delay_s)
+        if await knock(address, port, within_s=PROBE_TIMEOUT_S - delay_s) not in (None, "silence"):
+            answered = True
+            nursery.cancel_scope.cancel()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(probe_port, MESH_PORT, 0.0)
+        nursery.start_soon(probe_port, KUBELET_PORT, SECOND_PROBE_AFTER_S)
+    return answered
+
+
+class FailoverController:
+    """Drives a `FailoverRule`. While all machines are up, it sleeps until the node changes."""
+
+    def __init__(
+        self, settings: Failover, daemon: Daemon, events: EventSink, paths: K3sPaths
+    ) -> None:
+        self._rule = FailoverRule(settings.evict_after_s)
+        self._daemon, self._events, self._paths = daemon, events, paths
+        self._wakeup = trio.Event()
+        self._view = ClusterView(me=daemon.node.me)
+        self._down: set[str] = set()  # The names of the Nodes with an outage.
+        self._tasks: dict[Outage, trio.CancelScope] = {}
+        self._scaling: tuple[int, trio.CancelScope] = 0, trio.CancelScope()
+
+    async def run(self) -> None:
+        """Run until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._wake_on_change)
+            while True:
+                with trio.move_on_at(self._rule.detector.deadline):
+                    await self._wakeup.wait()
+                self._wakeup = trio.Event()
+                self._reconcile(nursery)
+                node, report = self._daemon.node, tuple(sorted(self._rule.detector.unreachable))
+                if report != node.directory[node.me].unreachable:
+                    await self._events.send(OwnStatement("unreachable", report))
+
+    async def _wake_on_change(self) -> None:
+        while True:
+            await self._daemon.turned.park()
+            self._wakeup.set()
+
+    def _reconcile(self, nursery: trio.Nursery) -> None:
+        now, self._view = trio.current_time(), build_view(self._daemon.node)
+        self._rule.observe(self._view, now)
+        for peer in self._rule.detector.start_probes(now):
+            nursery.start_soon(self._probe, peer, self._machine(peer).address, now)
+        self._down = {self._machine(peer).node_name for peer in self._rule.outages}
+        outages = set(self._rule.outages.values())
+        for ended in self._tasks.keys() - outages:
+            self._tasks.pop(ended).cancel()
+        for outage in outages - self._tasks.keys():
+            scope = self._tasks[outage] = trio.CancelScope()
+            nursery.start_soon(self._handle, outage, self._machine(outage.node), scope)
+        ready_nodes = self._nodes_to_scale_for()
+        if ready_nodes != self._scaling[0]:
+            self._scaling[1].cancel()
+            self._scaling = ready_nodes, trio.CancelScope()
+            if ready_nodes >= 2:
+                nursery.start_soon(self._keep_replicas, self._scaling[1])
+
+    def _machine(self, peer: NodeId) -> Machine:
+        return machine_of(self._daemon.node.directory[peer], self._view)
+
+    async def _probe(self, peer: NodeId, address: str, started: float) -> None:
+        answered = await probe(address)
+        now = trio.current_time()
+        self._rule.detector.end_probe(peer, started=started, now=now, answered=answered)
+        self._wakeup.set()
+
+    async def _handle(self, outage: Outage, machine: Machine, scope: trio.CancelScope) -> None:
+        """Do this machine's part in an outage, until that ends."""
+        with scope:
+            async with trio.open_nursery() as nursery, self._connect() as api:
+                context = Context(
+                    api=api,
+                    delete_key=partial(delete_key, self._paths.tls),
+                    down=lambda: self._down,
+                    now=trio.current_time,
+                    wall_ms=lambda: read_moment().wall_ms,
+                    record=self._record,
+                )
+                steps = OutageSteps(self._rule, outage, machine, context)
+                nursery.start_soon(self._record, "failover_started", steps.reason)
+                if machine.is_server and not outage.is_planned:
+                    nursery.start_soon(_abort_connections, machine.address)
+                while len(outage.completed) < len(Step):
+                    await steps.take_due_steps()
+                    is_urgent = trio.current_time() - outage.since < ELECTION_S
+                    await trio.sleep(POLL_S if is_urgent else SLOW_POLL_S)
+
+    async def _record(self, kind: str, text: str) -> None:
+        with suppress(MeshdError), trio.CancelScope(shield=True):  # Status tells of a bad disk.
+            await self._daemon.tell(kind, text)
+
+    def _nodes_to_scale_for(self) -> int:
+        """Return how many Nodes are Ready if this is the server that adds replicas; else 0."""
+        node = self._daemon.node
+        ready = [n for n in self._view.servers & self._view.alive if node.directory[n].is_ready]
+        if min(ready, default=None) != node.me or node.observed is None:
+            return 0
+        return node.observed.nodes_ready or 0
+
+    async def _keep_replicas(self, scope: trio.CancelScope) -> None:
+        pause_s = REPLICAS_INTERVAL_S
+        with scope:
+            while True:
+                try:
+                    async with self._connect() as api:
+                        await self._add_replicas(api)
+                except ApiError as error:
+                    _LOG.info("replicas_not_checked", text=str(error))
+                await trio.sleep(pause_s)
+                pause_s = min(pause_s * 1.5, REPLICAS_INTERVAL_MAX_S)
+
+    async def _add_replicas(self, api: KubeClient) -> None:
+        if not await replicas.has_two_nodes(api):
+            return
+        if await replicas.scale_coredns(api):
+            await self._record("replica_added", "CoreDNS gets a second replica")
+        has_sites = self._view.on_overlay and len(self._view.servers) > 1
+        if await replicas.scale_traefik(api, prefer_servers=has_sites):
+            await self._record("replica_added", "Traefik gets a second replica")
+
+    @asynccontextmanager
+    async def _connect(self) -> AsyncIterator[KubeClient]:
+        """Yield a client of this machine's API server; it connects at its first request."""
+        api = ClusterApi(self._paths)
+        try:
+            yield KubeClient(api.ask)
+        finally:
+            with trio.CancelScope(shield=True):
+                await api.close()
+
+
+async def _abort_connections(address: str) -> None:
+    with trio.move_on_after(ABORT_FOR_S):
+        while True:
+            try:
+                abort_connections(address, API_PORT)
+            except OSError as error:
+                _LOG.info("connections_not_aborted", text=f"to {address}: {error}")
+                return
+            await trio.sleep(ABORT_INTERVAL_S)

@@ -1,0 +1,107 @@
+"""Which pods may be moved, and which endpoints may be removed. Pure.
+
+Nothing is fenced, so a pod on an unreachable machine may still run. Invariant: only a pod that
+every rolling update runs twice is called movable.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Mapping
+from enum import StrEnum
+from typing import Any
+
+Json = dict[str, Any]
+
+UNREACHABLE_TAINT = "node.kubernetes.io/unreachable"
+SERVICE_LABEL = "kubernetes.io/service-name"
+_DEFAULT_TOLERATION_S = 300  # Kubernetes' admission plugin DefaultTolerationSeconds.
+_STATELESS_VOLUMES = frozenset(
+    {"name", "configMap", "downwardAPI", "emptyDir", "image", "projected", "secret"}
+)
+
+
+class Pinned(StrEnum):
+    """The reason why a pod is left to Kubernetes."""
+
+    OWNER = "owner"  # Not a ReplicaSet's: a StatefulSet's, a DaemonSet's, a Job's, or nobody's.
+    VOLUME = "volume"  # A claim, a path of the host, or any other storage that outlives it.
+    STRATEGY = "strategy"  # Its owner does not replace it by rolling updates.
+    TOLERATION = "toleration"  # It says itself how long it stays on an unreachable Node.
+
+
+def controller_of(thing: Mapping[str, Any]) -> Json | None:
+    """Return the owner reference of an object's controller."""
+    owners = thing["metadata"].get("ownerReferences") or ()
+    return next((owner for owner in owners if owner.get("controller")), None)
+
+
+def why_not_movable(pod: Mapping[str, Any], strategy: str | None) -> Pinned | None:
+    """Return why a pod must not be replaced while it may still run; None if it may.
+
+    Args:
+        strategy: of its Deployment; None if its ReplicaSet has no controller.
+    """
+    owner, spec = controller_of(pod), pod["spec"]
+    if owner is None or owner["kind"] != "ReplicaSet":
+        return Pinned.OWNER
+    has_storage = any(volume.keys() - _STATELESS_VOLUMES for volume in spec.get("volumes") or ())
+    if has_storage or spec.get("resourceClaims"):
+        return Pinned.VOLUME
+    if strategy not in (None, "RollingUpdate"):
+        return Pinned.STRATEGY
+    if any(_is_own_toleration(one) for one in spec.get("tolerations") or ()):
+        return Pinned.TOLERATION
+    return None
+
+
+def _is_own_toleration(toleration: Mapping[str, Any]) -> bool:
+    """Return whether it tolerates an unreachable Node, and is not the default one."""
+    has_key = toleration.get("key", "") in ("", UNREACHABLE_TAINT)
+    has_effect = toleration.get("effect", "") in ("", "NoExecute")
+    return has_key and has_effect and toleration.get("tolerationSeconds") != _DEFAULT_TOLERATION_S
+
+
+def condition_of(thing: Mapping[str, Any], kind: str = "Ready") -> Json | None:
+    """Return a condition of a pod or Node."""
+    conditions = thing.get("status", {}).get("conditions") or ()
+    return next((one for one in conditions if one["type"] == kind), None)
+
+
+def is_ready(thing: Mapping[str, Any]) -> bool:
+    """Return whether a pod or Node has the condition Ready."""
+    return (condition_of(thing) or {}).get("status") == "True"
+
+
+def ready_endpoints(endpoint_slice: Mapping[str, Any]) -> list[Json]:
+    """Return the endpoints that get traffic. An unset condition means ready (discovery/v1)."""
+    endpoints = endpoint_slice.get("endpoints") or ()
+    return [one for one in endpoints if one.get("conditions", {}).get("ready") is not False]
+
+
+def pod_name_of(endpoint: Mapping[str, Any]) -> str | None:
+    """Return the name of the pod behind an endpoint, if it is a pod."""
+    target = endpoint.get("targetRef") or {}
+    return target.get("name") if target.get("kind") == "Pod" else None
+
+
+def removable_pods(slices: Iterable[Json], node_name: str, down: Collection[str]) -> set[str]:
+    """Return the pods on a Node all of whose Services have a ready endpoint on a live Node.
+
+    Removing a Service's last endpoint gains nothing, and the kubelet needs up to 10 s to undo it.
+
+    Args:
+        slices: the EndpointSlices of one namespace.
+        down: all Nodes that are down, this one included.
+    """
+    services: dict[tuple[str, str], list[Json]] = defaultdict(list)
+    for one in slices:
+        name = one["metadata"].get("labels", {}).get(SERVICE_LABEL, "")
+        services[name, one["addressType"]] += ready_endpoints(one)
+    replicated: set[str] = set()
+    last: set[str] = set()
+    for endpoints in services.values():
+        there = (pod_name_of(one) for one in endpoints if one.get("nodeName") == node_name)
+        survives = any(one.get("nodeName") not in down for one in endpoints)
+        (replicated if survives else last).update(filter(None, there))
+    return replicated - last

@@ -1,0 +1,129 @@
+"""Takes the steps of one outage when the rule says so, and tells people of each."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+
+from meshd.k3s.failover.actions import Machine, NodeFailover
+from meshd.k3s.failover.client import ApiError, KubeClient
+from meshd.k3s.failover.rule import FailoverRule, Hold, Outage, Step
+from meshd.k3s.node_events import EVENTS, node_event, timestamp
+
+RETRY_S, SLOW_RETRY_S = 0.25, 5.0
+ELECTION_S = 30.0
+"""For this long a failed step is retried quickly, as etcd may be electing a leader."""
+
+KUBELET_RENEWS_S = 11.0  # A kubelet renews its Lease every 10 s.
+NAMES_MAX = 5
+
+_HOLDS = {
+    Hold.SEVERAL_UNREACHABLE: "several machines became unreachable together",
+    Hold.FLAPPING: "it has come back twice in ten minutes",
+}
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context:
+    """What the steps use of the machine that takes them.
+
+    Args:
+        delete_key: as for `NodeFailover`.
+        down: returns the names of all Nodes that are down.
+        now: the rule's clock.
+        record: takes kind and text of a line for `meshd events`.
+    """
+
+    api: KubeClient
+    delete_key: Callable[[str], Awaitable[bool]]
+    down: Callable[[], Collection[str]]
+    now: Callable[[], float]
+    wall_ms: Callable[[], int]
+    record: Callable[[str, str], Awaitable[None]]
+
+
+class OutageSteps:
+    """The steps of one outage, on one server."""
+
+    def __init__(
+        self, rule: FailoverRule, outage: Outage, machine: Machine, context: Context
+    ) -> None:
+        self._rule, self._outage, self._machine, self._context = rule, outage, machine, context
+        self._actions = NodeFailover(
+            machine,
+            context.api,
+            delete_key=context.delete_key,
+            timestamp=lambda: timestamp(context.wall_ms()),
+        )
+        self._announced: set[str] = set()
+
+    @property
+    def reason(self) -> str:
+        """What was observed, as a sentence."""
+        if self._outage.is_planned:
+            return f"{self._machine.name} is shutting down"
+        return f"{self._machine.name} sends no heartbeat, and answers no probe from most servers"
+
+    async def take_due_steps(self) -> None:
+        """Take all steps that are due. One that fails is due again a little later."""
+        outage, now = self._outage, self._context.now
+        while (step := self._rule.due_step(outage, now())) is not None:
+            try:
+                if await self._take(step):
+                    outage.completed[step] = now()
+                else:
+                    outage.retry_at[step] = now() + KUBELET_RENEWS_S
+            except ApiError as error:
+                is_early = now() - outage.since < ELECTION_S
+                outage.retry_at[step] = now() + (RETRY_S if is_early else SLOW_RETRY_S)
+                if not is_early and self._is_new(step.name):
+                    text = f"the failover of {self._machine.name} does not get on: {error}"
+                    await self._context.record("failover_failed", text)
+        if outage.hold is not None and outage.completed and Step.EVICT_PODS not in outage.completed:
+            await self._announce_hold(_HOLDS[outage.hold])
+
+    async def _take(self, step: Step) -> bool:
+        """Return whether the step is completed."""
+        actions, name = self._actions, self._machine.name
+        if step is Step.REMOVE_ENDPOINTS:
+            await actions.remove_endpoints(self._context.down())
+            if actions.removed:
+                text = f"{self.reason}; taken out of Services: {_join(sorted(actions.removed))}"
+                await self._announce("endpoints_removed", text)
+        elif step is Step.RELEASE_LEASES:
+            if released := await actions.release_leases():
+                text = f"the Leases of {name} are released for another server: {_join(released)}"
+                await self._announce("leases_released", text)
+        elif (eviction := await actions.evict_pods()) is None:
+            await self._announce_hold("its kubelet still renews its Lease")
+            return False
+        elif eviction.deleted or (eviction.pinned and self._outage.rank == 0):
+            text = f"moved off {name}: {_join(eviction.deleted) or 'no pod'}"
+            text += f"; left to Kubernetes: {_join(eviction.pinned)}" if eviction.pinned else ""
+            await self._announce("pods_evicted", text)
+        return True
+
+    async def _announce_hold(self, why: str) -> None:
+        if self._outage.rank == 0 and self._is_new(why):
+            text = f"meshd does not move the pods on {self._machine.name}: {why}"
+            await self._announce("failover_held", text)
+
+    def _is_new(self, message: str) -> bool:
+        is_new = message not in self._announced
+        self._announced.add(message)
+        return is_new
+
+    async def _announce(self, kind: str, text: str) -> None:
+        """Record a step in meshd's history, and as an Event of the Node."""
+        await self._context.record(kind, text)
+        wall_ms, reason = self._context.wall_ms(), kind.title().replace("_", "")
+        name = self._machine.node_name
+        event = node_event(name, reason, text, wall_ms, key=str(wall_ms), kind="Warning")
+        with suppress(ApiError):
+            await self._context.api.call("POST", EVENTS, event)
+
+
+def _join(names: Sequence[str]) -> str:
+    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
+    return ", ".join(names[:NAMES_MAX]) + more
