@@ -230,6 +230,8 @@ def test_replaced_arguments_leave_out_what_is_only_suggested() -> None:
     left = yaml.safe_load(drop_in(server(), settings, machine(N2)))
     suggested = {"flannel-iface": "eth7", f"{CLOUD}+": ["secure-port=0"]}
     assert kept == left | suggested | {"etcd-arg+": ["election-timeout=2500"]}
+    # A worker has arguments of its own.
+    assert b"flannel-iface" in drop_in(worker(), settings, machine(N4))
 
 
 def test_etcd_keeps_the_election_timeout_of_k3s_where_a_shorter_one_may_not_fit() -> None:
@@ -244,8 +246,6 @@ def test_etcd_keeps_the_election_timeout_of_k3s_where_a_shorter_one_may_not_fit(
     assert not is_shortened(settings=replace(SETTINGS, k3s=own))
     assert not is_shortened(given=["etcd-arg"])
     assert not is_shortened(settings=replace(SETTINGS, failover=Failover(is_on=False)))
-    # A worker has arguments of its own.
-    assert b"flannel-iface" in drop_in(worker(), settings, machine(N4))
 
 
 def test_kube_vip_can_be_told_to_find_its_interface_itself() -> None:

@@ -78,6 +78,7 @@ class FailoverRule:
         self.detector = Detector()
         self.outages: dict[NodeId, Outage] = {}
         self._evict_after_s = evict_after_s
+        self._failed: set[NodeId] = set()  # Had a verdict, and has not answered since.
         self._returns: dict[NodeId, list[float]] = {}
 
     def observe(self, view: ClusterView, now: float) -> None:
@@ -95,9 +96,11 @@ class FailoverRule:
             if is_planned:
                 voters = {node for node in view.servers if node in reports and node != peer.node}
             elif not view.is_majority(voters):
-                if known is not None and not known.is_planned and peer.node not in own:
+                if peer.node in self._failed and peer.node not in own:
                     self._note_return(peer.node, now)
                 continue
+            else:
+                self._failed.add(peer.node)
             if known is None or known.is_planned != is_planned:
                 known = Outage(peer.node, now, is_planned, peer.has_namesake)
             known.rank = sorted(voters).index(view.me) if view.me in voters else None
@@ -132,6 +135,7 @@ class FailoverRule:
         return max(due, outage.retry_at.get(step, 0.0))
 
     def _note_return(self, node: NodeId, now: float) -> None:
+        self._failed.remove(node)
         self._returns[node] = [*self._returns.get(node, ()), now][-FLAPPING_RETURNS:]
 
     def _find_hold(self, peer: Peer, view: ClusterView, now: float) -> Hold | None:
