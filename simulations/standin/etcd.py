@@ -310,6 +310,7 @@ def _settings(
         "peer-transport-security": security("peer-server-client", "peer-ca"),
         "heartbeat-interval": 500,
         "election-timeout": 5000,
+        "pre-vote": True,  # The default of k3s' etcd, but not of etcd 3.4.
         "snapshot-count": 10000,
         "logger": "zap",
         "log-outputs": ["stderr"],

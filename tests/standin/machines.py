@@ -274,11 +274,15 @@ class Site:
 
 def save_snapshot(data: Path, file: Path) -> tuple[str, ...]:
     """Return the command that keeps a snapshot of the etcd of this machine in a file."""
+    return (*etcdctl(data), "snapshot", "save", str(file))
+
+
+def etcdctl(data: Path) -> tuple[str, ...]:
+    """Return the command that asks the etcd of this machine, without its verb."""
     tls = data / "server" / "tls" / "etcd"
     return (
         *("env", "ETCDCTL_API=3", "etcdctl", "--endpoints=https://127.0.0.1:2379"),
         *(f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key"),
-        *("snapshot", "save", str(file)),
     )
 
 

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+from functools import partial
+from typing import Any
 
 import pytest
 
 from tests.standin.conftest import QUICK, Cluster
-from tests.standin.machines import VIP, Machine, Site, vip_manifest, wait_for
+from tests.standin.machines import VIP, Machine, NoAnswer, Site, etcdctl, vip_manifest, wait_for
 
 pytestmark = [pytest.mark.lab, pytest.mark.lab_long]
 
@@ -224,3 +227,35 @@ def test_a_silent_node_is_not_ready(site: Site) -> None:
     agent.kill()
     wait_for("it is missed", lambda: server.nodes()["k2"]["Ready"] == "Unknown")
     assert server.nodes()["k1"]["Ready"] == "True"
+
+
+def _etcd_status(server: Machine) -> dict[str, Any]:
+    """Return what a server's etcd says of itself; raises NoAnswer."""
+    enter = ("nsenter", f"--net=/run/netns/{server.namespace}")
+    asked = (*enter, *etcdctl(server.data), "endpoint", "status", "-w", "json")
+    done = subprocess.run(asked, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise NoAnswer(done.stderr)
+    return dict(json.loads(done.stdout)[0]["Status"])
+
+
+def test_a_follower_whose_link_flaps_does_not_depose_the_leader(cluster: Cluster) -> None:
+    found = {one: wait_for("etcd", partial(_etcd_status, one)) for one in cluster.servers}
+    follower = next(one for one, of in found.items() if of["leader"] != of["header"]["member_id"])
+
+    def campaigns() -> bool:
+        return not cluster.program(follower).running or not _etcd_status(follower).get("leader")
+
+    def is_back() -> bool:
+        if not cluster.program(follower).running:  # On a busy machine the cut may last that long.
+            cluster.restart(follower)
+        return bool(_etcd_status(follower).get("leader")) and follower.ready()
+
+    for _ in range(2):
+        follower.link("down")
+        wait_for("the follower calls an election", campaigns)
+        follower.link("up")
+        wait_for("it follows again", is_back)
+    assert (
+        wait_for("etcd", partial(_etcd_status, follower))["raftTerm"] == found[follower]["raftTerm"]
+    )
