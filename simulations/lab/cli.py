@@ -22,6 +22,7 @@ from meshd.errors import MeshdError, UsageError
 from simulations.lab import bench as measurements
 from simulations.lab import glance, inside, laboratory, record, tour
 from simulations.lab.choice import STANDIN, choose
+from simulations.lab.cloudconfig import REPAIR_AFTER_DEFAULT
 from simulations.lab.laboratory import Laboratory, Wanted
 from simulations.lab.places import BoxKind, Places
 from simulations.lab.progress import Checklist
@@ -89,8 +90,7 @@ shaped(demo)
 @click.option("--ipv6", is_flag=True, help="A LAN without IPv4.")
 @click.option(
     "--repair-after",
-    default=REPAIR_AFTER,
-    show_default=True,
+    show_default=f"{REPAIR_AFTER}; with k3s as it comes, meshd's own",
     metavar="DURATION",
     help="A dead server is replaced after that, and the 50 s that Kubernetes takes to notice.",
 )
@@ -101,19 +101,21 @@ def up(
     config: Path | None,
     no_agents: bool,
     ipv6: bool,
-    repair_after: str,
+    repair_after: str | None,
     stopped: bool,
     wait: bool,
     **shape: Unpack[Shape],
 ) -> int:
     """Start a cluster to look around in, and leave it running."""
+    wanted = wanted_of(shape)
+    usual = REPAIR_AFTER_DEFAULT if wanted.stock and not no_agents else REPAIR_AFTER
     wanted = replace(
-        wanted_of(shape),
+        wanted,
         agents=not no_agents,
         config=config,
         boots=not stopped,
         ipv6=ipv6,
-        repair_after=repair_after,
+        repair_after=repair_after or usual,
     )
     checklist = Checklist()
     built = Laboratory.up(_places(), wanted, os.environ)
@@ -170,7 +172,7 @@ def execute(node: str, command: tuple[str, ...]) -> None:
 @demo.command()
 @click.argument("node")
 def kill(node: str) -> None:
-    """Cut a machine's power: all its processes end, its disk stays."""
+    """Cut a machine's power: it falls silent at once, and only its disk stays."""
     ran = Laboratory.load(_places()).kill(node)
     click.echo(f"{node} is dead" if ran else f"{node} was down already")
 
@@ -181,6 +183,18 @@ def start(node: str) -> None:
     """Switch a machine on again, with its disk."""
     booted = Laboratory.load(_places()).start(node)
     click.echo(f"{node} boots" if booted else f"{node} runs already")
+
+
+@demo.command()
+@click.argument("node")
+def reboot(node: str) -> None:
+    """Reboot a machine in good order, as systemd does."""
+    found = Laboratory.load(_places())
+    if inside.init_of(found.node(node)) is None:
+        raise inside.is_down(found.node(node))
+    found.shut_down(node)
+    found.start(node)
+    click.echo(f"{node} has shut down, and boots")
 
 
 @demo.command()

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from meshd.errors import MeshdError
 from meshd.host.programs import module
-from simulations.lab import binaries, cloudconfig, nat, network, pods, record, removal
+from simulations.lab import binaries, cloudconfig, nat, network, pods, power, record, removal, stock
 from simulations.lab.boot import Boot
 from simulations.lab.inside import init_of, node_environment
 from simulations.lab.places import (
@@ -47,6 +47,7 @@ class Wanted:
         k3s: a real k3s binary; None for the stand-in.
         agents: with a real k3s, whether nodes run pods as a machine does.
         images: the folder of the images for that; None is `images/` beside the binary.
+        stock: that k3s runs as it comes, which takes the images of its air-gap archive.
         config: a cloud-config to use in place of the generated one.
         forks: false starts every daemon as a program of its own.
         boots: false leaves the machines off.
@@ -63,11 +64,12 @@ class Wanted:
     k3s: Path | None = None
     agents: bool = True
     images: Path | None = None
+    stock: bool = False
     config: Path | None = None
     forks: bool = True
     boots: bool = True
     ipv6: bool = False
-    repair_after: str = "10m"
+    repair_after: str = cloudconfig.REPAIR_AFTER_DEFAULT
 
 
 class Laboratory:
@@ -114,6 +116,8 @@ class Laboratory:
         places.folder.mkdir(mode=0o700)
         removal.note_surroundings(_disks(known))
         binaries.link(places, wanted.k3s, known.environment)
+        if wanted.k3s is not None and known.runtime is not None and known.is_stock:
+            stock.prepare(places, known.runtime, wanted.k3s)
         text = (
             cloudconfig.read(wanted.config)
             if wanted.config is not None
@@ -184,13 +188,18 @@ class Laboratory:
         return True
 
     def kill(self, name: str) -> bool:
-        """SIGKILL all processes of a node; return false if it was down already."""
+        """Cut a node's power; return false if it was down already."""
         node = self.node(name)
         with record.changing():
             ran = bool(network.pids(node.namespace))
-            network.power_off(node)
+            power.cut(node)
             node.init.unlink(missing_ok=True)
         return ran
+
+    def shut_down(self, name: str) -> None:
+        """Stop a node's processes in good order, then cut its power."""
+        power.stop_services(self.node(name))
+        self.kill(name)
 
     def wipe(self, name: str) -> None:
         """Erase a stopped node's disk; raises MeshdError while the node runs."""
@@ -286,16 +295,22 @@ class Laboratory:
             nat.make_node(node, box)
         else:
             network.make_node(node)
-            if self.known.runtime is not None:
+            if self.known.runtime is not None and not self.known.is_stock:  # That has flannel.
                 network.route_pods(node)
         self.known.nodes.append(Side(name=name))
         return name
 
     def _boot(self, node: NodePlaces, program: tuple[str, ...] = ()) -> None:
         network.power_on(node)
+        network.configure_extra_cards(node)
         disks, runtime = _disks(self.known), self.known.runtime
-        if runtime is not None:
+        read_only: tuple[tuple[str, str], ...] = ()
+        if runtime is not None and runtime.stock:
+            stock.provision(node, runtime)
+            read_only = stock.read_only_mounts(self.places)
+        elif runtime is not None:
             pods.provision(node, runtime)
+            read_only = ((runtime.images, str(pods.IMAGES)),)
         environment = node_environment(node, self.known.environment)
         command = module("meshd.cli", "daemon", "--config", str(node.cloud_config))
         pid = Zygote(self.places).boot(
@@ -309,7 +324,7 @@ class Laboratory:
                 exits=str(node.exits),
                 argv=program or (() if self.known.forks else command),
                 group="" if runtime is None else node.namespace,
-                read_only=() if runtime is None else ((runtime.images, str(pods.IMAGES)),),
+                read_only=read_only,
                 sysctls={} if runtime is None else pods.SYSCTLS,
             )
         )
@@ -364,7 +379,7 @@ def _plan(places: Places, wanted: Wanted, environment: Mapping[str, str]) -> Lab
         nodes=[],
         ipv6=wanted.ipv6,
         per_box=wanted.per_box,
-        runtime=None if binary is None else pods.find_runtime(binary, wanted.images),
+        runtime=binary and pods.find_runtime(binary, wanted.images, stock=wanted.stock),
     )
 
 
@@ -377,7 +392,9 @@ def _seeds(places: Places, wanted: Wanted) -> tuple[str, ...]:
 def _kind(known: LabRecord) -> cloudconfig.Kind:
     if known.standin:
         return "stand-in"
-    return "servers" if known.runtime is None else "whole"
+    if known.runtime is None:
+        return "servers"
+    return "stock" if known.is_stock else "whole"
 
 
 def _disks(known: LabRecord) -> dict[Path, str]:

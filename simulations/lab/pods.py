@@ -8,13 +8,12 @@ from __future__ import annotations
 
 import json
 import shutil
-import tarfile
-from collections.abc import Mapping
 from pathlib import Path
 
 import msgspec
 
 from meshd.errors import MeshdError
+from simulations.lab.images import archives, find, tags
 from simulations.lab.places import NodePlaces
 from simulations.lab.shell import PATH
 
@@ -51,7 +50,6 @@ PROGRAMS = {
 }
 PLUGINS = ("bridge", "host-local", "loopback", "portmap")
 PLUGIN_FOLDERS = (Path("/usr/lib/cni"), Path("/opt/cni/bin"))
-_ARCHIVES = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz", ".tar.zst", ".tzst", ".tar.lz4")
 _CAP_SYS_RESOURCE = 24  # linux/capability.h
 _WITHOUT = "or use servers without pods: `meshd demo up --no-agents`"
 
@@ -65,20 +63,23 @@ class Runtime(msgspec.Struct, frozen=True, kw_only=True):
         pause: the name of the image that keeps a pod's namespaces.
         keeps_oom_scores: the host withholds CAP_SYS_RESOURCE, without which no process may be made
             less likely to be killed when memory is short.
+        stock: k3s runs as it comes; else without flannel and all that it would deploy.
     """
 
     plugins: str
     images: str
     pause: str
     keeps_oom_scores: bool
+    stock: bool = False
 
 
-def find_runtime(k3s: Path, images: Path | None) -> Runtime:
+def find_runtime(k3s: Path, images: Path | None, *, stock: bool = False) -> Runtime:
     """Return what pods need.
 
     Args:
         k3s: the binary; `images/` beside it is where images are looked for if none are named.
         images: the folder of image archives.
+        stock: as in `Runtime`.
 
     Raises:
         MeshdError: something is missing.
@@ -92,6 +93,7 @@ def find_runtime(k3s: Path, images: Path | None) -> Runtime:
         keeps_oom_scores=not may_raise_limits(
             Path("/proc/self/status").read_text(encoding="utf-8")
         ),
+        stock=stock,
     )
 
 
@@ -183,38 +185,25 @@ def pod_network(subnet: str, *, flannel_mtu: int | None = None) -> dict[str, obj
     }
 
 
-def tags_in(archive: Path) -> tuple[str, ...]:
-    """Return the names of the images in an archive of `docker save`; none if it is another kind."""
-    try:
-        with tarfile.open(archive) as opened:
-            member = opened.extractfile("manifest.json")
-            content = json.load(member) if member is not None else []
-    except (OSError, KeyError, ValueError, tarfile.TarError):
-        return ()
-    records = [one for one in content if isinstance(one, Mapping)]
-    return tuple(str(tag) for record in records for tag in record.get("RepoTags") or ())
-
-
 def require_images(folder: Path) -> str:
     """Return the name of the pause image; raises MeshdError if an image is missing."""
-    archives = sorted(p for p in folder.glob("*") if p.name.endswith(_ARCHIVES))
-    tags = [tag for archive in archives for tag in tags_in(archive)]
-    pause = [tag for tag in tags if tag.partition(":")[0].endswith("pause")]
+    found = tags(folder)
+    pause = find(found, "pause")
     from meshd.config.schema import KubeVip  # noqa: PLC0415 - Every verb would wait 0.3 s for it.
 
     defaults = KubeVip(address="")
     wanted = f"{defaults.image}:{defaults.version}"
-    missing = ([] if pause else ["a pause image"]) + ([] if wanted in tags else [wanted])
-    if missing:
-        listed = ", ".join(sorted(tags)) or "archives of no kind that can be read here"
+    missing = ([] if pause else ["a pause image"]) + ([] if wanted in found else [wanted])
+    if pause is None or missing:
+        listed = ", ".join(sorted(found)) or "archives of no kind that can be read here"
         raise MeshdError(
             "MESH-8020",
             f"nodes that run pods need images that are not in {folder}: {', '.join(missing)}",
-            cause=f"found there: {listed}" if archives else "no image archive is there",
+            cause=f"found there: {listed}" if archives(folder) else "no image archive is there",
             fix="put archives made by `docker save` there, or name their folder with --images or "
             f"MESHD_K3S_IMAGES; {_WITHOUT}",
         )
-    return pause[0]
+    return pause
 
 
 def may_raise_limits(status: str) -> bool:

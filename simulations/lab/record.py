@@ -53,6 +53,11 @@ class LabRecord(msgspec.Struct, kw_only=True):
         """Whether somebody plays or runs kube-vip."""
         return self.standin or self.runtime is not None
 
+    @property
+    def is_stock(self) -> bool:
+        """True where a real k3s runs as it comes."""
+        return self.runtime is not None and self.runtime.stock
+
     def names(self) -> tuple[str, ...]:
         """Return the nodes' names in the order of their making."""
         return tuple(node.name for node in self.nodes)

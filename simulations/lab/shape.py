@@ -7,6 +7,7 @@ from typing import TypedDict, get_args
 
 import click
 
+from simulations.lab import images, pods
 from simulations.lab.choice import STANDIN
 from simulations.lab.laboratory import Wanted
 from simulations.lab.places import BoxKind
@@ -29,7 +30,11 @@ def shaped(command: click.Command) -> click.Command:
         click.Option(
             ["--images"], type=click.Path(path_type=Path), metavar="DIR",
             envvar="MESHD_K3S_IMAGES",
-            help="Image archives for it: a pause image, kube-vip. Default: images/ beside it.",
+            help="Images for it: its air-gap archive, and kube-vip. Default: images/ beside it.",
+        ),
+        click.Option(
+            ["--stripped"], is_flag=True,
+            help="Run it without flannel, CoreDNS and Traefik, as when their images are missing.",
         ),
         click.Option(
             ["--nat"], type=int, default=0, metavar="K",
@@ -62,19 +67,23 @@ class Shape(TypedDict):
     nat_kind: BoxKind
     k3s: Path | None
     images: Path | None
+    stripped: bool
     programs: bool
 
 
 def wanted_of(shape: Shape) -> Wanted:
-    """Return what these options ask for."""
+    """Return what these options ask for: stock k3s wherever its images are there."""
+    k3s = None if shape["k3s"] == STANDIN else shape["k3s"]
+    folder = None if k3s is None or shape["stripped"] else pods.image_folder(k3s, shape["images"])
     return Wanted(
         nodes=shape["nodes"],
         control_plane=shape["control_plane"],
         nat=shape["nat"],
         per_box=shape["per_box"],
         nat_kind=shape["nat_kind"],
-        k3s=None if shape["k3s"] == STANDIN else shape["k3s"],
+        k3s=k3s,
         images=shape["images"],
+        stock=folder is not None and not images.missing_for_stock(folder),
         forks=not shape["programs"],
         repair_after=REPAIR_AFTER,
     )

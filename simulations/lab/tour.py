@@ -19,10 +19,11 @@ from pathlib import Path
 from meshd.errors import MeshdError, UsageError
 from meshd.firewall import listed
 from meshd.host.programs import module
-from simulations.lab import glance, laboratory, tills
+from simulations.lab import glance, images, laboratory, tills
 from simulations.lab.glance import Glance, machine_of
 from simulations.lab.laboratory import Laboratory, Wanted
 from simulations.lab.places import NAMESPACES, NodePlaces, Places
+from simulations.lab.pods import Runtime
 from simulations.lab.progress import Checklist
 from simulations.lab.servers import TIMEOUT_S, Server, Unanswered, voters_on
 
@@ -89,7 +90,17 @@ def announce(built: Laboratory, wanted: Wanted, checklist: Checklist) -> None:
     where = f"{machines} on one LAN{behind}"
     checklist.say(f"{where}, inside this machine. Your network is not touched.")
     checklist.say(f"  {built.known.k3s_version}")
+    if built.known.runtime is not None:
+        checklist.say(f"  {_describe_mode(built.known.runtime)}")
     checklist.done("the machines are on" if wanted.boots else "the machines are there, and off")
+
+
+def _describe_mode(runtime: Runtime) -> str:
+    if runtime.stock:
+        return "as it comes: with flannel, CoreDNS, servicelb and Traefik"
+    missing = images.missing_for_stock(Path(runtime.images))
+    why = f"; {runtime.images} has no image of {_listed(missing)}" if missing else ""
+    return f"stripped: without flannel, CoreDNS, servicelb and Traefik{why}"
 
 
 def wait_for_daemons(built: Laboratory, checklist: Checklist) -> tuple[str, ...]:

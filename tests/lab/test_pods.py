@@ -5,17 +5,25 @@ from __future__ import annotations
 import io
 import json
 import os
+import shutil
+import subprocess
 import sys
 import tarfile
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
+import click
 import pytest
+import yaml
+from click.testing import CliRunner
 
+from meshd.cli import meshd
 from meshd.config.schema import KubeVip
 from meshd.errors import MeshdError
-from simulations.lab import cgroups, choice, kernel, pods
+from simulations.lab import cgroups, choice, cloudconfig, kernel, pods
 from simulations.lab.cgroups import Hierarchy, hierarchies
+from simulations.lab.laboratory import Wanted
+from simulations.lab.shape import shaped, wanted_of
 
 _V1 = """\
 31 23 0:28 / /sys/fs/cgroup rw,relatime - tmpfs tmpfs rw,mode=755
@@ -225,3 +233,38 @@ def test_oom_scores_are_kept_where_the_host_withholds_the_right_to_lower_them(
     mask: str, *, may: bool
 ) -> None:
     assert pods.may_raise_limits(f"Name:\tx\nCapEff:\t{mask}\n") is may
+
+
+def _air_gap_archive(folder: Path) -> None:
+    """Write archives with the names and the compression of a release's."""
+    names = ("mirrored-pause", "mirrored-coredns-coredns", "mirrored-library-traefik")
+    tags = [f"rancher/{name}:1" for name in (*names, "klipper-helm", "klipper-lb")]
+    _archive(folder / "k3s-airgap-images-amd64.tar", *tags)
+    subprocess.run(["zstd", "-q", "--rm", folder / "k3s-airgap-images-amd64.tar"], check=True)
+    _archive(folder / "kube-vip.tar", _VIP_IMAGE)
+
+
+def _wanted(*arguments: str) -> Wanted:
+    command = shaped(click.Command("up"))
+    return wanted_of(command.make_context("up", list(arguments)).params)
+
+
+@pytest.mark.skipif(shutil.which("zstd") is None, reason="needs the program zstd")
+def test_k3s_runs_as_it_comes_where_its_air_gap_archive_is(host: Path) -> None:
+    folder = host.parent / "images"
+    options = ("--k3s", str(host), "--images", str(folder))
+    _archive(folder / "a.tar", "rancher/mirrored-coredns-coredns:1")
+    assert not _wanted(*options).stock
+    _air_gap_archive(folder)
+    assert _wanted(*options).stock
+    assert not _wanted(*options, "--stripped").stock
+    assert pods.find_runtime(host, None).pause == "rancher/mirrored-pause:1"
+
+
+@pytest.mark.parametrize("seeds", [(), ("10.0.0.11",)])
+def test_the_file_for_stock_k3s_is_that_of_config_init(seeds: tuple[str, ...]) -> None:
+    text = cloudconfig.generate(nodes=4, control_plane=3, k3s="stock", vip="10.0.0.50", seeds=seeds)
+    overlay = ["--overlay", "--seed", "/ip4/10.0.0.11/tcp/7946"] if seeds else []
+    token = yaml.safe_load(text)["p2p"]["network_token"]
+    words = ["config", "init", "-", "--vip", "10.0.0.50", "--token-file", "-", *overlay]
+    assert CliRunner().invoke(meshd, words, input=token).stdout == text

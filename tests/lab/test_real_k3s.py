@@ -31,7 +31,7 @@ pytestmark = [
 def built(shared_bench: Bench) -> Iterator[Laboratory]:
     """Three servers and a worker with a VIP, complete; tests leave them so."""
     real = real_k3s()
-    options = ["--nodes", "4", "--repair-after", "10m", "--k3s", str(real["k3s"])]
+    options = ["--nodes", "4", "--repair-after", "10m", "--stripped", "--k3s", str(real["k3s"])]
     options += ["--images", str(real["images"])] if real["images"] is not None else []
     before = _machine_settings()
     run = shared_bench.demo("up", *options, "--wait")

@@ -22,6 +22,7 @@ ARGUMENTS = {
     "exec": ("n1", "--", "true"),
     "kill": ("n1",),
     "nat": ("n1",),
+    "reboot": ("n1",),
     "start": ("n1",),
     "wipe": ("n1",),
 }
