@@ -141,6 +141,11 @@ _EXAMPLES = {
         meshd demo nat r1 --kind port-preserving
         meshd demo nat r1 r2 --loss 5               # a bad line
     """,
+    "meshd demo reboot": """
+        meshd demo reboot n1
+        meshd demo status                           # it comes back by itself
+        meshd demo exec n2 -- meshd events          # what the others saw of it
+    """,
     "meshd demo start": """
         meshd demo start n1
         meshd demo exec n1 -- meshd events          # what it has done since then
