@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
+from datetime import datetime
 
 from meshd.k3s.failover.client import KubeClient
 from meshd.k3s.failover.pods import (
@@ -23,11 +24,15 @@ from meshd.k3s.failover.pods import (
     removable_pods,
     why_not_movable,
 )
+from meshd.k3s.node_events import timestamp
 
 _LEASES = "/apis/coordination.k8s.io/v1/namespaces/{}/leases/{}"
 _SLICES = "/apis/discovery.k8s.io/v1/namespaces/{}/endpointslices"
 _LEADER_LEASES = ("kube-controller-manager", "kube-scheduler")
 _DEFAULT_LEASE_S = 15  # A user who chose a longer Lease has a holder that waits longer, too.
+GIVES_UP_S = 12.0
+"""After its last renewal, a holder has exited: Kubernetes' retry period and renew deadline."""
+
 _REASON = "MeshdFailover"
 
 
@@ -55,7 +60,6 @@ class NodeFailover:
 
     Args:
         delete_key: deletes a key in etcd, and returns whether etcd did so.
-        timestamp: returns the time as Kubernetes writes it.
     """
 
     def __init__(
@@ -64,15 +68,17 @@ class NodeFailover:
         api: KubeClient,
         *,
         delete_key: Callable[[str], Awaitable[bool]],
-        timestamp: Callable[[], str],
+        wall_ms: Callable[[], int],
     ) -> None:
         self._machine, self._api = machine, api
-        self._delete_key, self._timestamp = delete_key, timestamp
+        self._delete_key, self._wall_ms = delete_key, wall_ms
         self._node_lease = _LEASES.format("kube-node-lease", machine.node_name)
         self._leases: dict[str, Json | None] = {}  # By path, as first read during this outage.
         self._deleted: set[str] = set()
         self.removed: set[str] = set()
         """The pods, as namespace/name, that this server took out of their Services."""
+        self.released: set[str] = set()
+        """The Leases that this server released."""
 
     async def remove_endpoints(self, down: Collection[str]) -> None:
         """Take the machine out of every Service that has a ready endpoint elsewhere.
@@ -92,22 +98,35 @@ class NodeFailover:
         for path in (self._node_lease, *leaders):
             self._leases[path] = await self._api.get(path)
 
-    async def release_leases(self) -> list[str]:
-        """Release the leader Leases that the machine has stopped renewing; return their names."""
-        released = []
+    async def release_leases(self, *, has_exited: bool) -> bool:
+        """Release the leader Leases that the machine has stopped renewing.
+
+        Args:
+            has_exited: its k3s is known to have stopped.
+
+        Returns:
+            False if it holds one that it may not have given up yet.
+        """
+        is_done = True
         for name in _LEADER_LEASES:
             path = _LEASES.format("kube-system", name)
             lease = await self._api.get(path)
-            if lease is None or lease != self._leases.get(path):
+            if lease is None or lease != self._leases.get(path) or not self._holds(lease["spec"]):
                 continue
-            holder = (lease["spec"].get("holderIdentity") or "").rpartition("_")[0]  # HOST_UUID.
-            is_default = lease["spec"].get("leaseDurationSeconds") == _DEFAULT_LEASE_S
-            if is_default and _short(holder) == _short(self._machine.hostname):
+            renewed = datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp()
+            if has_exited or self._wall_ms() / 1000 - renewed >= GIVES_UP_S:
+                self.released.add(name)
                 # As client-go's leader election releases a Lease.
                 free = {"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}
                 await self._api.patch(path, lease, free)
-                released.append(name)
-        return released
+            else:
+                is_done = False
+        return is_done
+
+    def _holds(self, lease: Json) -> bool:
+        holder = (lease.get("holderIdentity") or "").rpartition("_")[0]  # HOSTNAME_UUID.
+        is_default = lease.get("leaseDurationSeconds") == _DEFAULT_LEASE_S and "renewTime" in lease
+        return is_default and _short(holder) == _short(self._machine.hostname)
 
     async def evict_pods(self) -> Eviction | None:
         """Mark the Node unreachable and delete its movable pods; None if its kubelet is alive."""
@@ -217,7 +236,7 @@ class NodeFailover:
             "status": status,
             "reason": _REASON,
             "message": f"meshd: {self._machine.node_name} is unreachable or shutting down",
-            "lastTransitionTime": self._timestamp(),
+            "lastTransitionTime": timestamp(self._wall_ms()),
         }
         others = [one for one in thing["status"].get("conditions") or () if one["type"] != "Ready"]
         return await self._api.patch(path, thing, {"status": {"conditions": [*others, ready]}})

@@ -17,8 +17,8 @@ STAGGER_S = 1.0
 """Each server waits this long for the one before it, and then usually finds nothing left to do."""
 
 RELEASE_LEASES_AFTER_S = 7.0
-"""From the verdict, which takes at least 3 s. A k3s that loses a Lease exits; after 10 s without
-etcd (kube-controller-manager's renew deadline) it does so anyway."""
+"""From the verdict, which usually takes 3 s or more. A k3s that loses a Lease exits; after 10 s
+without etcd it does so anyway. This bound holds whatever the Lease's own timestamp says."""
 
 LEASE_UNCHANGED_S = 5.0
 """How long a Lease is watched before it is released. A live holder renews it every 2 s."""

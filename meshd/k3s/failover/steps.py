@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from meshd.k3s.failover.actions import Machine, NodeFailover
 from meshd.k3s.failover.client import ApiError, KubeClient
 from meshd.k3s.failover.rule import FailoverRule, Hold, Outage, Step
-from meshd.k3s.node_events import EVENTS, node_event, timestamp
+from meshd.k3s.node_events import EVENTS, node_event
 
 RETRY_S, SLOW_RETRY_S = 0.25, 5.0
 ELECTION_S = 30.0
@@ -51,10 +51,7 @@ class OutageSteps:
     ) -> None:
         self._rule, self._outage, self._machine, self._context = rule, outage, machine, context
         self._actions = NodeFailover(
-            machine,
-            context.api,
-            delete_key=context.delete_key,
-            timestamp=lambda: timestamp(context.wall_ms()),
+            machine, context.api, delete_key=context.delete_key, wall_ms=context.wall_ms
         )
         self._announced: set[str] = set()
 
@@ -73,7 +70,8 @@ class OutageSteps:
                 if await self._take(step):
                     outage.completed[step] = now()
                 else:
-                    outage.retry_at[step] = now() + KUBELET_RENEWS_S
+                    pause_s = KUBELET_RENEWS_S if step is Step.EVICT_PODS else RETRY_S
+                    outage.retry_at[step] = now() + pause_s
             except ApiError as error:
                 is_early = now() - outage.since < ELECTION_S
                 outage.retry_at[step] = now() + (RETRY_S if is_early else SLOW_RETRY_S)
@@ -92,7 +90,9 @@ class OutageSteps:
                 text = f"{self.reason}; taken out of Services: {_join(sorted(actions.removed))}"
                 await self._announce("endpoints_removed", text)
         elif step is Step.RELEASE_LEASES:
-            if released := await actions.release_leases():
+            if not await actions.release_leases(has_exited=self._outage.is_planned):
+                return False
+            if released := sorted(actions.released):
                 text = f"the Leases of {name} are released for another server: {_join(released)}"
                 await self._announce("leases_released", text)
         elif (eviction := await actions.evict_pods()) is None:
