@@ -52,6 +52,7 @@ SEEDS ?= 2000
 sim: setup
 	@.venv/bin/python -m simulations.model --seeds $(SEEDS)
 	@.venv/bin/python -m tests.model.report
+	@.venv/bin/python -m simulations.failover --seeds $(SEEDS)
 
 # For a part of it: make bench BENCH="--nodes 30 --part idle"
 BENCH ?=

@@ -115,7 +115,8 @@ class Kubernetes:
         if is_held and self.leader_runs and network.has_quorum(self.leader):
             self._lead(self.leader)
         elif not is_held or self._clock.now - self._renewed_at > LEASE_S:
-            if able := [one for one in network.servers if network.has_quorum(one)]:
+            able = [one for one in network.servers if network.has_quorum(one)]
+            if able:
                 self._lead(self._rng.choice(able))
                 self.wake()
 

@@ -76,7 +76,7 @@ class OutageSteps:
                 is_early = now() - outage.since < ELECTION_S
                 outage.retry_at[step] = now() + (RETRY_S if is_early else SLOW_RETRY_S)
                 if not is_early and self._is_new(step.name):
-                    text = f"the failover of {self._machine.name} does not get on: {error}"
+                    text = f"the failover of {self._machine.name} is held up: {error}"
                     await self._context.record("failover_failed", text)
         if outage.hold is not None and outage.completed and Step.EVICT_PODS not in outage.completed:
             await self._announce_hold(_HOLDS[outage.hold])
