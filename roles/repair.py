@@ -455,17 +455,17 @@ def renew(view: RepairView, now: Instant) -> Iterator[Restart | HandOver]:
     living = [seat for seat in view.seats if seat.node not in view.silent]
     may_come_back = any(now - since < LATE_S for since in view.silent.values())
     joins = not all(one.is_voter for one in view.members)
-    due = [seat.node for seat in living if seat.node in view.urgent]
+    due = [seat for seat in living if seat.node in view.urgent]
     if may_come_back or joins or not due or 2 * len(living) <= len(view.members):
         return
     if all(view.steady(seat, now) for seat in living):
-        yield from _in_turn(view, due)
+        yield from _in_turn(view, [seat.node for seat in _holder_last(view, due)])
 
 
 def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart | HandOver | Wait]:
     """Restart k3s for a change that can wait, once the cluster can afford it."""
     living = [seat for seat in view.seats if seat.node not in view.silent]
-    due = [seat for seat in living if seat.node in view.restarts]
+    due = _holder_last(view, [seat for seat in living if seat.node in view.restarts])
     if not due or not all(one.is_voter for one in view.members):
         return
     first = min(due, key=lambda seat: seat.node != view.me)  # As in `_in_turn`.
@@ -504,6 +504,11 @@ def can_afford(
     if working < members:
         return away_s >= DEAD_FOR_S
     return failures_tolerated(members, working) > 0 or members >= wanted or short_s >= LATE_S
+
+
+def _holder_last(view: RepairView, due: list[Seat]) -> list[Seat]:
+    """Return the servers that may restart next: the holder of the VIP only if no other is due."""
+    return [seat for seat in due if seat.node not in view.vip_holders] or due
 
 
 def _in_turn(view: RepairView, due: list[NodeId]) -> Iterator[Restart | HandOver]:

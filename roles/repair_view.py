@@ -165,6 +165,7 @@ class RepairView:
         mislabelled: Nodes of workers that Kubernetes takes for servers.
         restarts: servers whose k3s is due for a restart, and why. Those in `urgent` go first: their
             certificates expire soon.
+        vip_holders: servers that say they have the VIP. They restart last, so it moves only once.
         address: the virtual address that all servers want, and are ready for.
         short: since when too few servers work; None if enough do.
         seated: since when the machine of the open change has its seat, or came a step further, as
@@ -191,6 +192,7 @@ class RepairView:
     mislabelled: tuple[str, ...] = ()
     restarts: Mapping[NodeId, str] = field(default_factory=dict)
     urgent: Collection[NodeId] = ()
+    vip_holders: Collection[NodeId] = ()
     address: Readdress | None = None
     short: Instant | None = None
     seated: Instant | None = None

@@ -244,6 +244,7 @@ class Care:
             obstacle=_obstacle(directory, standing, charter),
             restarts={node: str(one.restart) for node, one in due.items()},
             urgent=[node for node, one in due.items() if one.urgent],
+            vip_holders=[node for node, one in due.items() if one.vip_here],
             address=_new_address(directory, plan),
         )
         step = next_step(view, now.at)

@@ -52,6 +52,7 @@ class Machine:
     never_joins: bool = False
     restart: str = ""  # Why its k3s is to be restarted.
     urgent: bool = False  # That cannot wait for others.
+    has_vip: bool = False
     starts_until: float = 0.0
     never_starts: bool = False
     never_ready: bool = False  # Its Node, once k3s there was restarted.
@@ -203,6 +204,7 @@ class World:
         restarts = {one.seat.node: one.restart for one in self.machines if one.restart}
         urgent = [one.seat.node for one in self.machines if one.urgent]
         view = replace(view, restarts=restarts, urgent=urgent, address=self.address)
+        view = replace(view, vip_holders=[one.seat.node for one in self.machines if one.has_vip])
         step = next_step(view, now)
         self._judge_choice(step)
         self.told = step if isinstance(step, Wait) else None

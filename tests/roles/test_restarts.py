@@ -65,6 +65,18 @@ def test_the_wait_for_a_restart_does_not_single_out_a_server_that_was_not_restar
     assert "the servers" in said
 
 
+@pytest.mark.parametrize("urgent", [False, True])
+@pytest.mark.parametrize("holder", range(3))
+def test_the_holder_of_the_vip_restarts_last(holder: int, *, urgent: bool) -> None:
+    world = calm(servers=3)
+    world.machines[holder].has_vip = True
+    for machine in world.machines[:3]:
+        machine.restart, machine.urgent = "its settings changed", urgent
+    world.run(900)
+    restarted = [one for one in world.done if one.startswith("restarted")]
+    assert restarted[2:] == [f"restarted n{holder}"]
+
+
 def test_no_restart_is_counted_down_to(monkeypatch: pytest.MonkeyPatch) -> None:
     """With a real k3s, "in 5 s" came true after 15: the Lease may move, and looks are seldom."""
     waits, restart = [], repair.restart
