@@ -87,6 +87,7 @@ class Operable(Protocol):
     def reset_progress(self) -> dict[str, object]: ...
     async def exclude(self, wanted: ExcludeWanted) -> dict[str, object]: ...
     async def change_seats(self, wanted: SeatsWanted) -> dict[str, object]: ...
+    async def prepare_shutdown(self) -> dict[str, object]: ...
     @property
     def tokens(self) -> TokenRequests: ...
 
@@ -373,6 +374,7 @@ def _operations(operable: Operable) -> tuple[Route, ...]:
         return await _done("Secured", request, SecuredWanted, operable.tokens.secure)
 
     return (
+        _pre_shutdown(operable),
         Route("/v1/secured", secured, methods=["POST"]),
         Route("/v1/stolen", stolen, methods=["POST"]),
         Route("/v1/token", token, methods=["GET", "POST"]),
@@ -381,6 +383,13 @@ def _operations(operable: Operable) -> tuple[Route, ...]:
         Route("/v1/bootstrap/exclude", exclude, methods=["POST"]),
         Route("/v1/seats", seats, methods=["POST"]),
     )
+
+
+def _pre_shutdown(operable: Operable) -> Route:
+    async def answer(_: Request) -> Response:
+        return await _said("PreShutdown", operable.prepare_shutdown)
+
+    return Route("/v1/pre-shutdown", answer, methods=["POST"])
 
 
 async def _done(

@@ -212,7 +212,7 @@ def test_each_fault_and_threat_has_tests_and_codes_that_exist(page: str, named_b
 
 
 COMMANDS_PAGE = DOCS / "reference" / "commands.md"
-FOR_MACHINES = {"k3s-gate", "k3s-supervisor", "kairos-provider"}
+FOR_MACHINES = {"k3s-gate", "k3s-supervisor", "kairos-provider", "pre-shutdown"}
 
 
 def commands_page() -> str:

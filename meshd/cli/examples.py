@@ -236,6 +236,11 @@ _EXAMPLES = {
         meshd status                                # the state of k3s
         meshd explain join                          # what it waits for
     """,
+    "meshd pre-shutdown": """
+        meshd pre-shutdown                          # what a reboot or a power-off runs by itself
+        meshd status                                # the state of k3s
+        meshd explain vip                           # which server has the VIP now
+    """,
     "meshd kairos-provider": """
         meshd kairos-provider agent.bootstrap       # what Kairos' agent runs, with JSON on stdin
         meshd kairos-provider agent.install         # goes to Kairos' own provider, as all others do

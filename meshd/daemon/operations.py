@@ -7,6 +7,7 @@ before.
 from __future__ import annotations
 
 from collections.abc import Callable
+from dataclasses import asdict
 
 import msgspec
 import trio
@@ -52,6 +53,10 @@ class Operations:
         self._driver = driver
         self._cluster = cluster
         self._read_moment = read_moment
+
+    async def prepare_shutdown(self) -> dict[str, object]:
+        """Hand this machine's work over, and stop k3s for a shutdown."""
+        return asdict(await self._cluster.prepare_shutdown())
 
     async def exclude(self, wanted: ExcludeWanted) -> dict[str, object]:
         """Leave voters out on this node, durably, or count them again.

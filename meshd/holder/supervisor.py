@@ -1,6 +1,6 @@
 """The process that holds k3s: starts it, and starts it again whenever it ends.
 
-It lives in one folder, besides `lease.json` and `fuse.json`:
+It lives in one folder, besides `lease.json`, `fuse.json` and `suspended.json`:
 
     order.json    what to run, or that nothing is to run, written by the daemon; a k3s of another
                   incarnation is stopped first
@@ -34,7 +34,7 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from meshd import __version__
-from meshd.holder import fuse, joining, lease
+from meshd.holder import fuse, joining, lease, suspension
 from meshd.holder.processes import (
     Record,
     boot_id,
@@ -138,6 +138,8 @@ class Supervisor:
     def run(self) -> None:
         """Hold k3s as ordered, for good."""
         running = self._adopt()
+        if running is None:  # A container that was restarted may have the same boot id.
+            suspension.lift(self.folder)
         while not read_json(self.folder / "order.json"):  # A service begins before its daemon does.
             self._wait(None, _IDLE_S)
         while True:
@@ -164,8 +166,8 @@ class Supervisor:
                 self._publish({})
 
     def _is_to_end(self, running: Running) -> bool:
-        replaced = self.order.get("replaces") == running.pid
-        return replaced or running.incarnation != self.order["incarnation"]
+        ends = self.order.get("replaces") == running.pid or suspension.left_s(self.folder) > 0
+        return ends or running.incarnation != self.order["incarnation"]
 
     def _adopt(self) -> Running | None:
         record = read_json(self.folder / "running.json")
@@ -216,7 +218,7 @@ class Supervisor:
         if self.report["incarnation"] != self.order["incarnation"]:
             self._publish(_NOTHING_YET | {"incarnation": self.order["incarnation"]})
             self.not_before = 0.0
-        if time.monotonic() < self.not_before:
+        if time.monotonic() < self.not_before or suspension.left_s(self.folder) > 0:
             return False
         if self.order.get("once") and self.report["exits"]:
             self.not_before = time.monotonic() + _IDLE_S  # Whoever orders something else wakes us.
@@ -281,7 +283,7 @@ class Supervisor:
         if self.order.get("stop"):
             return _IDLE_S
         if running is None:
-            return max(self.not_before - time.monotonic(), 0.05)
+            return max(self.not_before - time.monotonic(), suspension.left_s(self.folder), 0.05)
         if unseen:
             return _UNSEEN_S
         if self.order.get("leased"):

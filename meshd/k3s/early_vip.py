@@ -44,9 +44,21 @@ class EarlyVip:
 
     Args:
         guardian: removes it while the API here is silent.
+        interface: "" if only kube-vip knows it. Then only the Lease is held.
+        replaces: the Node of a dead server, whose Lease is taken although it has not expired.
     """
 
-    def __init__(self, paths: K3sPaths, guardian: Guardian, address: str, interface: str) -> None:
+    def __init__(
+        self,
+        paths: K3sPaths,
+        guardian: Guardian,
+        address: str,
+        interface: str,
+        *,
+        replaces: str | None = None,
+    ) -> None:
+        self._replaceable = () if replaces is None else (replaces, "")
+        self.has_held = False
         self._api = ClusterApi(paths)
         self._guardian = guardian
         self.address = address
@@ -81,16 +93,18 @@ class EarlyVip:
             OSError: the address cannot be put on the interface.
         """
         asked = trio.current_time()
-        lease = await self._api.shown(_LEASE)
+        lease = await self._api.shown(VIP_LEASE)
         if lease is None:
             return TRY_S  # If that lasts, the address goes by itself.
         spec = lease.get("spec", {})
-        if lease and spec.get("renewTime") not in self._own:
+        is_free = not self.has_held and spec.get("holderIdentity") in self._replaceable
+        if lease and not is_free and spec.get("renewTime") not in self._own:
             if self._own and is_here(self.address):
                 await self._hand_over(str(spec.get("holderIdentity")))
             return None
         if not await self._write(lease):
             return TRY_S
+        self.has_held = True
         self._guardian.heard()
         left_s = LEASE_S - MARGIN_S - COMMAND_S - (trio.current_time() - asked)
         if left_s >= 1:
@@ -107,23 +121,36 @@ class EarlyVip:
         """Write the Lease if nobody else did since it was read; {}: there was none."""
         spec = lease_spec(self._guardian.node_name, LEASE_S, read_moment().wall_ms)
         self._own.add(spec["renewTime"])
-        spec |= {"acquireTime": spec["renewTime"], "leaseTransitions": 0}
-        folder = folder_of(_LEASE)
+        before = lease.get("spec", {})
+        is_change = before.get("holderIdentity") in self._replaceable
+        transitions = before.get("leaseTransitions", 0) + is_change
+        spec |= {"acquireTime": spec["renewTime"], "leaseTransitions": transitions}
+        folder = folder_of(VIP_LEASE)
         if not lease:
-            status, _ = await self._api.ask("POST", folder, _LEASE | {"spec": spec})
+            status, _ = await self._api.ask("POST", folder, VIP_LEASE | {"spec": spec})
             return status == HTTPStatus.CREATED
         status, _ = await self._api.ask("PUT", f"{folder}/{LEASE_NAME}", lease | {"spec": spec})
         return status == HTTPStatus.OK
 
     async def _put_on(self, seconds: str) -> None:
-        """Have the address as kube-vip has it: a single one, and never the source of packets."""
+        if not self._interface:
+            return
         began = trio.current_time()
-        lasts = ("valid_lft", seconds, "preferred_lft", "0")
-        single = str(ip_interface(self.address))
-        await run_ip(self.address, "address", "replace", single, "dev", self._interface, *lasts)
+        await put_on(self.address, self._interface, seconds)
         announce(self.address, self._interface)
         if seconds != "forever" and trio.current_time() - began > COMMAND_S:
             await take_off(self.address, "this machine is too slow to hold it safely")
 
 
-_LEASE = named("coordination.k8s.io/v1", "Lease", LEASE_NAME, namespace=LEASE_NAMESPACE)
+async def put_on(address: str, interface: str, seconds: str) -> None:
+    """Have the address as kube-vip has it: a single one, and never the source of packets.
+
+    Raises:
+        OSError: `ip` is missing or failed.
+    """
+    lasts = ("valid_lft", seconds, "preferred_lft", "0")
+    single = str(ip_interface(address))
+    await run_ip(address, "address", "replace", single, "dev", interface, *lasts)
+
+
+VIP_LEASE = named("coordination.k8s.io/v1", "Lease", LEASE_NAME, namespace=LEASE_NAMESPACE)

@@ -143,9 +143,13 @@ class Renewal:
         except OSError:
             return math.inf
 
+    def is_due(self, now: float) -> bool:
+        """Return whether there is a reason for a restart that has not begun yet."""
+        return self._due is not None and (self._due[0] != self._ends or now >= self._ends_until)
+
     def begin(self, now: float) -> bool:
         """Let the k3s end that was looked at last, if there is still a reason to."""
-        if self._due is None or (self._due[0] == self._ends and now < self._ends_until):
+        if self._due is None or not self.is_due(now):
             return False
         self._ends, why, self._renewed = self._due
         self._has_name_servers |= why.startswith("pods ask")  # Once has to be enough.

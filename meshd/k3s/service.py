@@ -19,7 +19,7 @@ import trio
 
 from ledger import Instant
 from meshd import __version__
-from meshd.holder import PROGRAM, lease, processes, supervisor, verdict
+from meshd.holder import PROGRAM, lease, processes, supervisor, suspension, verdict
 from meshd.host.files import make_folder, write_whole
 from meshd.k3s.environment import FILES
 from meshd.k3s.launch import Launch
@@ -70,6 +70,16 @@ class HostInit(Protocol):
         Raises:
             OSError: as `ensure`.
         """
+
+    async def suspend(self, for_s: float) -> None:
+        """Stop k3s in good order, but not its containers, and keep it stopped for this long.
+
+        Raises:
+            OSError: as `ensure`.
+        """
+
+    def is_suspended(self) -> bool:
+        """Return whether k3s is being kept stopped by `suspend`."""
 
     def look(self) -> Held:
         """Return how k3s is; files are read only if they have changed."""
@@ -145,6 +155,14 @@ class OwnProcess:
             return
         nothing: dict[str, object] = {"stop": True, "needs": [], "keeps": []}
         await self._order({"incarnation": f"{cluster}/stopped"} | nothing | self._pace)
+
+    async def suspend(self, for_s: float) -> None:
+        make_folder(self._folder, mode=0o700)
+        suspension.suspend(self._folder, for_s)
+        await self._wake_supervisor()
+
+    def is_suspended(self) -> bool:
+        return suspension.left_s(self._folder) > 0
 
     def look(self) -> Held:
         changed = tuple(map(_changed_ns, self._files))

@@ -83,8 +83,18 @@ class VipGuard:
         if hostinit.look().pid is None and is_here(address):
             await take_off(address, "k3s does not run here")
 
-    async def look(self, address: str | None, server: ServerReading | None, now: float) -> None:
-        """Look whether the address must go; call it at every look at a server."""
+    async def look(
+        self,
+        address: str | None,
+        server: ServerReading | None,
+        now: float,
+        *,
+        is_bridged: bool = False,
+    ) -> None:
+        """Look whether the address must go; call it at every look at a server.
+
+        With `is_bridged` it stays although the API is silent: `handover.bridge` removes it.
+        """
         before, self._address = self._address, address
         if before is not None and before != address:
             await take_off(before, f"the cluster's address is {address} now")
@@ -93,7 +103,7 @@ class VipGuard:
         answers = server is not None and server.api_answers
         lease = server.lease if server is not None else None
         why = self.guardian.verdict(lease=lease, api_answers=answers, now=now)
-        if why is None or not is_here(address):
+        if why is None or (is_bridged and not answers) or not is_here(address):
             return
         if not answers:
             stop_kube_vip()
@@ -134,15 +144,16 @@ async def remove_address(address: str) -> list[str]:
     return removed
 
 
-def stop_kube_vip() -> int:
+def stop_kube_vip(how: signal.Signals = signal.SIGTERM) -> int:
     """Ask kube-vip in this machine's network to end and give up its Lease; return how many.
 
-    Only useful while k3s is down: its kubelet would start it again.
+    Only useful while k3s is down: its kubelet would start it again. With SIGKILL it leaves Lease
+    and address as they are.
     """
     stopped = 0
     for pid, name in processes.programs(("kube-vip",)):
         if name == "kube-vip":
             with suppress(OSError):  # It ended meanwhile.
-                os.kill(pid, signal.SIGTERM)
+                os.kill(pid, how)
                 stopped += 1
     return stopped

@@ -204,6 +204,8 @@ def k3s_record(
     been away says nothing about k3s. Unless `k3s_ran` says that there was none when it started.
     """
     before = held
+    if held is not None and held.shutdown:  # It is over, or called off.
+        held = msgspec.structs.replace(held, shutdown=msgspec.UNSET, waiting_for=None)
     if held is not None and not k3s_ran:
         held = _without_k3s(held)
     ours = standing.plan if order.seat != "none" else None

@@ -117,6 +117,9 @@ class Operable:
             raise UsageError("MESH-4024", "another id", fix="type c1")
         return {"begun": wanted.cluster_id is not None}
 
+    async def prepare_shutdown(self) -> dict[str, object]:
+        return {"k3s_stopped": True}
+
     def reset_progress(self) -> dict[str, object]:
         return {"stage": "asked"}
 
@@ -399,6 +402,17 @@ async def test_seats_change_through_roots_socket_alone(
         refused = await root.post("/v1/seats", json={"control_plane": 4})
         assert (refused.status_code, refused.json()["refusal"]["exit_code"]) == (409, "2")
         assert (await root.post("/v1/seats", json={"dead": "n1"})).status_code == 400
+
+
+async def test_a_shutdown_is_prepared_through_roots_socket_alone(
+    client: httpx.AsyncClient, tmp_path: Path
+) -> None:
+    assert (await client.post("/v1/pre-shutdown")).status_code == 404
+    transport = httpx.AsyncHTTPTransport(uds=str(tmp_path / "run" / "meshd.sock"))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as root:
+        assert (await root.get("/v1/pre-shutdown")).status_code == 405
+        done = (await root.post("/v1/pre-shutdown")).json()
+    assert (done["kind"], done["k3s_stopped"]) == ("PreShutdown", True)
 
 
 async def test_a_reset_goes_through_roots_socket_alone(

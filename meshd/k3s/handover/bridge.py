@@ -1,0 +1,204 @@
+"""Announces the VIP when it arrives, and keeps it while its Lease cannot be renewed.
+
+kube-vip sends its first gratuitous ARP up to 3 s after it has added the VIP (pkg/arp/arp.go). It
+also drops the VIP when the API here is away for 3 s, as in an election of etcd or a restart of k3s.
+No other server may have the VIP by then, and the pods behind it still serve.
+
+Invariant: the VIP is kept only while a majority of the servers is reachable and none shows another
+holder, and only for a limited time. It has a lifetime in the kernel, so it goes if meshd hangs.
+IPv6 is left to kube-vip: duplicate address detection would fail on the next holder.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from ipaddress import ip_interface
+
+import structlog
+import trio
+
+from meshd.events import ClusterOrder
+from meshd.firewall import API_PORT
+from meshd.host.arp import announce
+from meshd.host.interfaces import news_socket, read_interfaces, wait_for_change
+from meshd.host.tcp_probe import knock
+from meshd.k3s.early_vip import VIP_LEASE, put_on
+from meshd.k3s.handover.servers import connect, is_server, other_servers
+from meshd.k3s.paths import K3sPaths
+from meshd.k3s.vip import is_here
+from meshd.k3s.vip_guard import Guardian, take_off
+from roles import Seat
+
+LIMIT_S = 20.0
+"""Longer than an election of etcd and a restart of kube-vip."""
+
+ALONE_LIMIT_S = 180.0
+"""On the only server, from which no other can take the VIP: as long as a restart of k3s may be."""
+
+LIFETIME_S = 4
+REFRESH_S = 1.0
+PROBE_S = 1.0
+POLL_S = 0.2
+"""Between two reads of the Lease. The first read gets this long before the VIP is put back."""
+
+CHECK_S = 0.05
+"""Between two checks that the VIP is still there: a kube-vip that starts deletes it."""
+
+ANNOUNCE_PAUSES_S = (0.0, 0.2, 0.3, 0.5, 1.0)
+"""The previous holder's kube-vip may still announce the VIP after the first of these."""
+
+RENEWALS = 3
+"""Different times in the Lease that prove a running kube-vip. Two may come from one late write."""
+
+_LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
+
+
+@dataclass(slots=True)
+class _Attempt:
+    """State shared by the tasks that keep the VIP once."""
+
+    scope: trio.CancelScope = field(default_factory=trio.CancelScope)
+    has_begun: bool = False
+    renewals: set[str] = field(default_factory=set)
+    why_ended: str = "no server has renewed its Lease"
+
+    def end(self, why: str) -> None:
+        self.why_ended = why
+        self.scope.cancel()
+
+
+class VipBridge:
+    """Watches the VIP on this machine's interfaces.
+
+    Args:
+        paths: k3s'.
+        guardian: of the VIP on this machine; it knows the name of the Node.
+        read_order: returns the desired state.
+        is_resetting: returns whether etcd's membership is being reset on this machine.
+    """
+
+    def __init__(
+        self,
+        paths: K3sPaths,
+        guardian: Guardian,
+        read_order: Callable[[], ClusterOrder],
+        is_resetting: Callable[[], bool],
+    ) -> None:
+        self._paths = paths
+        self._guardian = guardian
+        self._read_order = read_order
+        self._is_resetting = is_resetting
+        self.is_active = False
+
+    async def run(self) -> None:
+        """React to the VIP's arrival and removal, until cancelled."""
+        with news_socket() as news:
+            async with trio.open_nursery() as nursery:
+                held = _single_addresses()
+                while True:
+                    await wait_for_change(news)
+                    before, held = held, _single_addresses()
+                    vip = self._read_order().vip or ""
+                    if vip in held and vip not in before:
+                        nursery.start_soon(_announce, vip, held[vip])
+                    elif vip in before and vip not in held:
+                        await self.keep(vip, before[vip])
+                        held = _single_addresses()
+
+    async def keep(self, vip: str, interface: str) -> None:
+        """Put back a VIP that has just been removed, for as long as that is safe."""
+        if not self._may_keep(vip):
+            return
+        order, attempt = self._read_order(), _Attempt()
+        others = other_servers(order, self._guardian.node_name)
+        attempt.scope.relative_deadline = ALONE_LIMIT_S if order.is_alone else LIMIT_S
+        try:
+            with attempt.scope:
+                async with trio.open_nursery() as nursery:
+                    for address in (None, *(seat.node_ip for seat in others)):
+                        nursery.start_soon(self._watch_lease, attempt, address)
+                    await trio.sleep(POLL_S)
+                    await self._hold(attempt, vip, interface, others)
+        finally:
+            self.is_active = False
+        if attempt.has_begun and len(attempt.renewals) >= RENEWALS:
+            with suppress(OSError):  # kube-vip adds it again.
+                await put_on(vip, interface, "forever")
+        elif attempt.has_begun:
+            await take_off(vip, attempt.why_ended)
+
+    def _may_keep(self, vip: str) -> bool:
+        order = self._read_order()
+        is_current = is_server(order) and order.vip == vip
+        return is_current and order.pause is None and not self._is_resetting()
+
+    async def _hold(
+        self, attempt: _Attempt, vip: str, interface: str, others: Sequence[Seat]
+    ) -> None:
+        """Refresh the VIP's lifetime until there is a reason not to."""
+        while self._may_keep(vip) and await self._reaches_majority(others):
+            if not attempt.has_begun:
+                _LOG.info("vip_kept", address=vip)
+            attempt.has_begun = self.is_active = True
+            try:
+                await put_on(vip, interface, str(LIFETIME_S))
+            except OSError as error:
+                attempt.end(str(error))
+            with trio.move_on_after(REFRESH_S):
+                await trio.sleep(CHECK_S)
+                while is_here(vip):  # noqa: ASYNC110 - `run` has the kernel's notifications.
+                    await trio.sleep(CHECK_S)
+        attempt.end("this server is no longer one of a majority")
+
+    async def _reaches_majority(self, others: Sequence[Seat]) -> bool:
+        """Return whether k3s listens on enough servers to make a majority with this one."""
+        plan = self._read_order().plan
+        missing = len(plan.seats) // 2 if plan is not None else 1
+
+        async def probe(seat: Seat) -> None:
+            nonlocal missing
+            if await knock(seat.node_ip, API_PORT, within_s=PROBE_S) == "open":
+                missing -= 1
+            if missing <= 0:
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for seat in others:
+                nursery.start_soon(probe, seat)
+        return missing <= 0
+
+    async def _watch_lease(self, attempt: _Attempt, address: str | None) -> None:
+        """End the attempt once the API at `address`, or here, shows that it is not needed."""
+        async with connect(self._paths, address) as api:
+            while True:
+                lease = await api.shown(VIP_LEASE)
+                spec = (lease or {}).get("spec", {})
+                holder = spec.get("holderIdentity")
+                if holder == self._guardian.node_name:
+                    attempt.renewals.add(str(spec.get("renewTime")))
+                elif holder:
+                    attempt.end(f"{holder} holds the Lease")
+                is_deliberate = lease is not None and address is None and not attempt.has_begun
+                if is_deliberate or len(attempt.renewals) >= RENEWALS:
+                    attempt.scope.cancel()
+                await trio.sleep(POLL_S)
+
+
+def _single_addresses() -> dict[str, str]:
+    """Return this machine's IPv4 addresses that look like kube-vip's, with their interfaces."""
+    with suppress(OSError):
+        return {
+            str(address.ip): interface.name
+            for interface in read_interfaces()
+            for address in interface.held
+            if address.version == 4 and address == ip_interface(address.ip)
+        }
+    return {}
+
+
+async def _announce(vip: str, interface: str) -> None:
+    for pause_s in ANNOUNCE_PAUSES_S:
+        await trio.sleep(pause_s)
+        announce(vip, interface)  # It sends nothing once the VIP has gone.

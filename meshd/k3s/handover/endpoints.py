@@ -1,0 +1,93 @@
+"""Waits until the other machines no longer send requests to this machine's pods."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from http import HTTPStatus
+from typing import Any
+
+import trio
+
+from meshd.firewall import api_url
+from meshd.k3s.asking import Client, NoAnswer, trusting
+from meshd.k3s.paths import K3sPaths
+
+SLICES = "/apis/discovery.k8s.io/v1/endpointslices"
+
+TIMEOUT_S = 10.0
+SILENT_S = 3.0
+"""Time without an answer from any server, after which no quorum is left to change anything."""
+
+PROXIES_S = 3.0
+"""For proxies to follow: kube-proxy syncs once a second, Traefik reloads at most every 2 s."""
+
+POLL_S = 0.3
+
+
+def has_shared_endpoint(slices: Iterable[Mapping[str, Any]], node_name: str) -> bool:
+    """Return whether an EndpointSlice has a ready endpoint both on this Node and elsewhere."""
+    for one in slices:
+        nodes = {
+            endpoint.get("nodeName")
+            for endpoint in one.get("endpoints") or ()
+            if (endpoint.get("conditions") or {}).get("ready") is not False  # Unset means ready.
+        }
+        if node_name in nodes and len(nodes) > 1:
+            return True
+    return False
+
+
+async def wait_for_removal(paths: K3sPaths, node_name: str, servers: Sequence[str]) -> bool:
+    """Return whether a server's API showed in time that this Node's shared endpoints are gone.
+
+    Args:
+        paths: k3s'.
+        node_name: of this machine's Node.
+        servers: addresses of the other servers.
+    """
+    context = _client_context(paths)
+    if context is None or not servers:
+        return False
+    is_removed = False
+    timeout_at = trio.current_time() + TIMEOUT_S
+
+    async def poll(client: Client) -> None:
+        nonlocal is_removed
+        try:
+            while not is_removed:
+                slices = await _list_slices(client)
+                if slices is not None:
+                    is_removed |= not has_shared_endpoint(slices, node_name)
+                    scope.deadline = min(timeout_at, trio.current_time() + SILENT_S)
+                await trio.sleep(0 if is_removed else POLL_S)
+            scope.cancel()
+        finally:
+            await client.aclose()
+
+    with trio.move_on_after(SILENT_S) as scope:
+        async with trio.open_nursery() as nursery:
+            for address in servers:
+                nursery.start_soon(poll, Client(api_url(address), context))
+    if is_removed:
+        await trio.sleep(PROXIES_S)
+    return is_removed
+
+
+async def _list_slices(client: Client) -> list[dict[str, Any]] | None:
+    with suppress(NoAnswer, ValueError):
+        answer = await client.request("GET", SLICES, within_s=SILENT_S)
+        if answer.status == HTTPStatus.OK:
+            return answer.json().get("items") or []
+    return None
+
+
+def _client_context(paths: K3sPaths) -> ssl.SSLContext | None:
+    """Return credentials that may list EndpointSlices: kube-proxy's, or else a server's own."""
+    for folder, name in ((paths.agent, "client-kube-proxy"), (paths.tls, "client-admin")):
+        with suppress(OSError):  # ssl.SSLError is one.
+            context = trusting(folder / "server-ca.crt")
+            context.load_cert_chain(folder / f"{name}.crt", folder / f"{name}.key")
+            return context
+    return None

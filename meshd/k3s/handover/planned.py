@@ -1,0 +1,140 @@
+"""Hands etcd's leadership and the VIP to another server before k3s stops here.
+
+Invariant: both go only to a server whose API is ready, and the VIP only to one that runs kube-vip.
+Every step has a timeout. What is left undone falls to the elections of etcd and kube-vip.
+"""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Sequence
+from dataclasses import dataclass
+from http import HTTPStatus
+
+import structlog
+import trio
+
+from meshd.events import ClusterOrder
+from meshd.k3s.api import Listed
+from meshd.k3s.cluster_api import ClusterApi
+from meshd.k3s.handover.servers import LEASE_PATH, connect, is_server, other_servers, runs_kube_vip
+from meshd.k3s.paths import K3sPaths
+from meshd.k3s.promotion import lead
+from meshd.k3s.vip import is_on_card
+from meshd.k3s.vip_guard import stop_kube_vip, take_off
+from roles import Seat
+
+PROBE_S = 3.0
+LEADER_S = 3.0
+"""Timeout for the transfer of etcd's leadership, which takes 0.3 s."""
+
+LEASE_S = 6.0
+"""Timeout for the successor to renew the Lease. By default kube-vip reads it every 1 to 2.2 s."""
+
+POLL_S = 0.1
+OVERLAP_S = 0.3
+"""Time in which both servers have the VIP, while the successor announces it."""
+
+_LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class _Candidate:
+    seat: Seat
+    runs_kube_vip: bool
+
+
+async def hand_over(
+    paths: K3sPaths, order: ClusterOrder, node_name: str, members: Listed | None
+) -> None:
+    """Move etcd's leadership and the VIP away from this server, as far as it has them.
+
+    The only server keeps both. Without a successor the VIP is released for any server to take.
+
+    Args:
+        paths: k3s'.
+        order: the desired state, with the servers and the VIP.
+        node_name: of this machine's Node.
+        members: of etcd, as last read.
+    """
+    if not is_server(order) or order.is_alone:
+        return
+    began = trio.current_time()
+    ready = await _find_ready(paths, other_servers(order, node_name))
+    leader = await _move_leader(paths, ready, members or [])
+    holder = None
+    if order.vip is not None and is_on_card(order.vip):
+        successor = next((one.seat for one in ready if one.runs_kube_vip), None)
+        holder = await _move_vip(paths, order.vip, node_name, successor)
+    if leader or holder:
+        took_s = round(trio.current_time() - began, 2)
+        _LOG.info("handed_over", etcd_leader=leader, vip_holder=holder, took_s=took_s)
+
+
+async def _find_ready(paths: K3sPaths, seats: Sequence[Seat]) -> list[_Candidate]:
+    """Return the servers whose API and etcd are ready, in the given order."""
+    found: dict[Seat, _Candidate] = {}
+
+    async def probe(seat: Seat) -> None:
+        async with connect(paths, seat.node_ip) as api:
+            if (await api.ask("GET", "/readyz"))[0] == HTTPStatus.OK:
+                found[seat] = _Candidate(seat, bool(await runs_kube_vip(api, seat.node_name)))
+
+    with trio.move_on_after(PROBE_S):
+        async with trio.open_nursery() as nursery:
+            for seat in seats:
+                nursery.start_soon(probe, seat)
+    return [found[seat] for seat in seats if seat in found]
+
+
+async def _move_leader(paths: K3sPaths, ready: Sequence[_Candidate], members: Listed) -> str | None:
+    """Return the Node that leads etcd in place of this one. A follower's etcd refuses at once."""
+    voters = {
+        one.get("name", "").rpartition("-")[0]: int(one["ID"])
+        for one in members
+        if not one.get("isLearner")
+    }
+    name = next((one.seat.node_name for one in ready if one.seat.node_name in voters), None)
+    with trio.move_on_after(LEADER_S):
+        if name is not None and await lead(paths.tls, voters[name]):
+            return name
+    return None
+
+
+async def _move_vip(
+    paths: K3sPaths, vip: str, node_name: str, successor: Seat | None
+) -> str | None:
+    """Take the VIP off this machine; return the Node that has it now, if one is known to."""
+    holder = None
+    if successor is not None:
+        if ":" in vip:  # Duplicate address detection allows no overlap.
+            stop_kube_vip(signal.SIGKILL)
+            await take_off(vip, "k3s here is about to stop")
+        with trio.move_on_after(LEASE_S):
+            async with connect(paths, successor.node_ip) as api:
+                holder = await _pass_lease(api, node_name, successor.node_name)
+    # At SIGTERM kube-vip releases a Lease that it last saw as its own, even if another server has
+    # it by now (client-go tools/leaderelection, release).
+    stop_kube_vip(signal.SIGTERM if holder is None else signal.SIGKILL)
+    if holder is not None:
+        await trio.sleep(OVERLAP_S)
+    await take_off(vip, "k3s here is about to stop")
+    return holder
+
+
+async def _pass_lease(api: ClusterApi, node_name: str, successor: str) -> str:
+    """Name the successor in the Lease; return the holder once another server has renewed it."""
+    last: str | None = None  # The time in the Lease before another server wrote it.
+    while True:
+        status, lease = await api.ask("GET", LEASE_PATH)
+        if status == HTTPStatus.OK:
+            spec = lease["spec"]
+            holder, renewed = spec.get("holderIdentity") or node_name, str(spec.get("renewTime"))
+            if holder == node_name:
+                last = renewed
+                await api.ask(
+                    "PUT", LEASE_PATH, lease | {"spec": spec | {"holderIdentity": successor}}
+                )
+            elif renewed != last:
+                return str(holder)
+        await trio.sleep(POLL_S)

@@ -1,0 +1,80 @@
+"""Stops k3s for a shutdown of the machine, and has the other machines stop using its pods.
+
+Invariant: the shutdown is announced only while k3s is down and the supervisor keeps it down. A
+running kubelet would mark its pods ready again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+import structlog
+import trio
+
+from meshd.k3s.handover.endpoints import wait_for_removal
+from meshd.k3s.paths import K3sPaths
+from meshd.k3s.service import HostInit
+
+SUSPEND_S = 120.0
+"""Time after which k3s is started again if the machine has not shut down."""
+
+STOP_S = 12.0
+"""Timeout for k3s to stop. The supervisor kills it after 5 s."""
+
+POLL_S = 0.1
+WAITS_FOR = "this machine to shut down; if it does not, k3s is started again within two minutes"
+
+_LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Prepared:
+    """The result of `POST /v1/pre-shutdown`.
+
+    Args:
+        k3s_stopped: k3s is down, and its containers run on.
+        endpoints_removed: no Service with a ready pod elsewhere uses a pod on this machine.
+    """
+
+    k3s_stopped: bool
+    endpoints_removed: bool = False
+
+
+class Shutdown:
+    """One machine's shutdown; `wake` has the state of k3s published."""
+
+    def __init__(self, paths: K3sPaths, hostinit: HostInit, wake: Callable[[], None]) -> None:
+        self._paths = paths
+        self._hostinit = hostinit
+        self._wake = wake
+        self._is_requested = False  # Not stored: no later daemon announces this shutdown.
+
+    @property
+    def is_pending(self) -> bool:
+        """Whether the supervisor was told to keep k3s down, and still does."""
+        self._is_requested = self._is_requested and self._hostinit.is_suspended()
+        return self._is_requested
+
+    @property
+    def is_announced(self) -> bool:
+        """Whether the other machines are to be told of the shutdown."""
+        return self.is_pending and self._hostinit.look().pid is None
+
+    async def prepare(self, node_name: str, servers: Sequence[str]) -> Prepared:
+        """Stop k3s, announce that, and wait for the other servers at these addresses to react."""
+        try:
+            await self._hostinit.suspend(SUSPEND_S)
+        except OSError as error:
+            _LOG.error("k3s_not_suspended", error=str(error))
+            return Prepared(k3s_stopped=False)
+        self._is_requested = True
+        with trio.move_on_after(STOP_S):
+            while not self.is_announced:  # noqa: ASYNC110 - Another process stops k3s.
+                await trio.sleep(POLL_S)
+        if not self.is_announced:
+            return Prepared(k3s_stopped=False)
+        self._wake()
+        removed = await wait_for_removal(self._paths, node_name, servers)
+        _LOG.info("shutdown_prepared", endpoints_removed=removed)
+        return Prepared(k3s_stopped=True, endpoints_removed=removed)

@@ -1,0 +1,65 @@
+"""Takes the VIP from a dead server without waiting for its Lease to expire.
+
+Invariant: the VIP is added only after this server has won the Lease by compare-and-swap. That
+needs etcd's quorum, so a minority never takes it, and of two servers that try only one does.
+"""
+
+from __future__ import annotations
+
+import structlog
+import trio
+
+from meshd.events import ClusterOrder
+from meshd.k3s.early_vip import VIP_LEASE, EarlyVip
+from meshd.k3s.handover.servers import connect, is_server, runs_kube_vip
+from meshd.k3s.paths import K3sPaths
+from meshd.k3s.vip_guard import Guardian
+
+TIMEOUT_S = 20.0
+"""For etcd to elect a leader. After that kube-vip's own election is just as fast."""
+
+POLL_S = 0.1
+
+_LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
+
+
+async def take_over_vip(
+    paths: K3sPaths, order: ClusterOrder, guardian: Guardian, dead_node: str
+) -> bool:
+    """Take the VIP if `dead_node` holds its Lease; return whether this server did.
+
+    It waits for etcd to have a leader, and then holds the VIP until kube-vip here has taken over.
+    That takes seconds, so run it in a task of its own. Any number of servers may call it.
+
+    Args:
+        paths: k3s'.
+        order: the desired state, with the VIP.
+        guardian: of the VIP on this machine.
+        dead_node: name of the Node of a machine that is confirmed dead. If it is only cut off, its
+            kube-vip must have had the time to miss the renew deadline.
+    """
+    if order.plan is None or order.vip is None or not is_server(order):
+        return False
+    if not await _may_take(paths, guardian.node_name, dead_node):
+        return False
+    interface = order.plan.vip_interface
+    early = EarlyVip(paths, guardian, order.vip, interface, replaces=dead_node)
+    await early.hold()
+    if early.has_held:
+        _LOG.info("vip_taken_over", address=order.vip, dead=dead_node)
+    return early.has_held
+
+
+async def _may_take(paths: K3sPaths, node_name: str, dead_node: str) -> bool:
+    """Return whether the Lease is free or the dead server's, and kube-vip runs here to renew it."""
+    with trio.move_on_after(TIMEOUT_S):
+        async with connect(paths) as api:
+            while True:
+                lease = await api.shown(VIP_LEASE)
+                if lease is not None:
+                    if not lease or lease["spec"].get("holderIdentity") not in (dead_node, ""):
+                        return False
+                    if (runs := await runs_kube_vip(api, node_name)) is not None:
+                        return runs
+                await trio.sleep(POLL_S)
+    return False

@@ -1,0 +1,14 @@
+"""The simulated cluster for a test."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.k3s.handover.world import World
+
+
+@pytest.fixture
+def world(monkeypatch: pytest.MonkeyPatch) -> World:
+    made = World()
+    made.play(monkeypatch)
+    return made

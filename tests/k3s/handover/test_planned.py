@@ -1,0 +1,99 @@
+"""Before k3s stops, a ready server gets etcd's leadership and the VIP."""
+
+from __future__ import annotations
+
+import signal
+from dataclasses import replace
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from meshd.events import Belonging
+from meshd.k3s.handover.planned import LEASE_S, PROBE_S, hand_over
+from meshd.k3s.paths import K3sPaths
+from tests.k3s.bench import N2
+from tests.k3s.handover.world import ME, MEMBERS, SECOND, THIRD, World, order_of
+
+
+async def run(world: World, *renewing: str) -> None:
+    async with trio.open_nursery() as nursery:
+        for name in renewing:
+            nursery.start_soon(world.kube_vip, name)
+        await hand_over(K3sPaths(), world.order, ME, MEMBERS)
+        nursery.cancel_scope.cancel()
+
+
+async def test_the_vip_stays_until_the_successor_has_it_and_no_longer(
+    world: World, autojump_clock: MockClock
+) -> None:
+    await run(world, SECOND, THIRD)
+    assert (world.holder, world.leader) == (SECOND, 1)
+    assert 0 < world.removed_at - world.renewed_at < 1
+    assert world.signals == [signal.SIGKILL], "SIGTERM could release the successor's Lease"
+
+
+async def test_nothing_goes_to_a_server_that_is_not_ready(
+    world: World, autojump_clock: MockClock
+) -> None:
+    world.silent = {SECOND}
+    await run(world, SECOND, THIRD)
+    assert (world.holder, world.leader) == (THIRD, 2)
+
+
+async def test_nothing_goes_to_a_server_that_was_shut_out(
+    world: World, autojump_clock: MockClock
+) -> None:
+    shut_out = Belonging(members=(), outside=(SECOND,), seated=(N2,))
+    world.order = replace(world.order, belonging=shut_out)
+    await run(world, SECOND, THIRD)
+    assert (world.holder, world.leader) == (THIRD, 2)
+
+
+async def test_the_vip_goes_only_where_kube_vip_runs(
+    world: World, autojump_clock: MockClock
+) -> None:
+    world.without_kube_vip = {SECOND}
+    await run(world, THIRD)
+    assert world.holder == THIRD
+
+
+async def test_without_a_quorum_it_ends_promptly(world: World, autojump_clock: MockClock) -> None:
+    world.silent = {ME, SECOND, THIRD}
+    await run(world)
+    assert trio.current_time() <= PROBE_S
+    assert (world.holder, world.leader, world.has_vip()) == (ME, 0, False)
+    assert world.signals == [signal.SIGTERM]
+
+
+async def test_a_successor_that_never_renews_is_not_waited_for(
+    world: World, autojump_clock: MockClock
+) -> None:
+    await run(world)
+    assert trio.current_time() < LEASE_S + 1
+    assert not world.has_vip()
+
+
+async def test_the_only_server_keeps_the_vip(world: World, autojump_clock: MockClock) -> None:
+    world.order = order_of(seats=1)
+    await run(world)
+    assert (trio.current_time(), world.has_vip(), world.signals) == (0, True, [])
+
+
+@pytest.mark.parametrize("has_vip", [False, True])
+async def test_the_lease_of_another_server_is_left_alone(
+    world: World, autojump_clock: MockClock, *, has_vip: bool
+) -> None:
+    world.renew(THIRD)
+    world.vip_until = 100.0 * has_vip
+    await run(world)
+    assert (world.holder, world.version, world.has_vip()) == (THIRD, 1, False)
+
+
+async def test_an_ipv6_vip_goes_before_the_successor_adds_it(
+    world: World, autojump_clock: MockClock
+) -> None:
+    world.order = order_of(vip="fd00::50")
+    await run(world, SECOND)
+    assert world.holder == SECOND
+    assert world.removed_at < world.renewed_at
