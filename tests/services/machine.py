@@ -167,6 +167,11 @@ class Machine:
                 self._process.kill()
             time.sleep(0.05)
 
+    def wait_until_off(self) -> None:
+        """Wait for the end of a shutdown."""
+        assert self._process is not None
+        self._process.wait(PATIENCE_S)
+
     def _runs(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
