@@ -287,7 +287,9 @@ async def _run_k3s(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cluster.run, events)
         nursery.start_soon(cluster.stages.run, driver.tell)
-        nursery.start_soon(run_failover, settings.failover, driver, events, K3sPaths())
+        nursery.start_soon(
+            run_failover, settings.failover, driver, events, K3sPaths(), cluster.take_over_vip
+        )
 
 
 async def _watch_and_report(

@@ -5,7 +5,7 @@ It runs on every machine, and no leader is elected for it: the leader might be t
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Protocol
@@ -44,6 +44,10 @@ REPLICAS_INTERVAL_S, REPLICAS_INTERVAL_MAX_S = 2.0, 600.0
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
 
 
+TakeOverVip = Callable[[str], Awaitable[bool]]
+"""Takes the name of a dead server's Node, as `K3sCluster.take_over_vip`."""
+
+
 class Daemon(Protocol):
     """The part of `meshd.daemon.drive.Driver` that is used here."""
 
@@ -55,11 +59,15 @@ class Daemon(Protocol):
 
 
 async def run_failover(
-    settings: Failover, daemon: Daemon, events: EventSink, paths: K3sPaths
+    settings: Failover,
+    daemon: Daemon,
+    events: EventSink,
+    paths: K3sPaths,
+    take_over_vip: TakeOverVip,
 ) -> None:
     """Keep applications reachable when machines fail, until cancelled."""
     if settings.is_on:
-        await FailoverController(settings, daemon, events, paths).run()
+        await FailoverController(settings, daemon, events, paths, take_over_vip).run()
         return
     await daemon.turned.park()
     if daemon.node.directory[daemon.node.me].unreachable:  # From before it was turned off.
@@ -90,8 +98,14 @@ class FailoverController:
     """Drives a `FailoverRule`. While all machines are up, it sleeps until the node changes."""
 
     def __init__(
-        self, settings: Failover, daemon: Daemon, events: EventSink, paths: K3sPaths
+        self,
+        settings: Failover,
+        daemon: Daemon,
+        events: EventSink,
+        paths: K3sPaths,
+        take_over_vip: TakeOverVip,
     ) -> None:
+        self._take_over_vip = take_over_vip
         self._rule = FailoverRule(settings.evict_after_s)
         self._daemon, self._events, self._paths = daemon, events, paths
         self._wakeup = trio.Event()
@@ -162,6 +176,7 @@ class FailoverController:
                 nursery.start_soon(self._record, "failover_started", steps.reason)
                 if machine.is_server and not outage.is_planned:
                     nursery.start_soon(_abort_connections, machine.address)
+                    nursery.start_soon(self._take_over_vip, machine.node_name)
                 while len(outage.completed) < len(Step):
                     await steps.take_due_steps()
                     is_urgent = trio.current_time() - outage.since < ELECTION_S
