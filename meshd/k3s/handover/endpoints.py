@@ -21,7 +21,9 @@ SILENT_S = 3.0
 """Time without an answer from any server, after which no quorum is left to change anything."""
 
 PROXIES_S = 3.0
-"""For proxies to follow: kube-proxy syncs once a second, Traefik reloads at most every 2 s."""
+"""For proxies to follow: kube-proxy syncs once a second, Traefik reloads at most every 2 s.
+
+The time that the removal took is added, because the proxies of a slow cluster are slow, too."""
 
 POLL_S = 0.3
 
@@ -51,7 +53,7 @@ async def wait_for_removal(paths: K3sPaths, node_name: str, servers: Sequence[st
     if context is None or not servers:
         return False
     is_removed = False
-    timeout_at = trio.current_time() + TIMEOUT_S
+    began = trio.current_time()
 
     async def poll(client: Client) -> None:
         nonlocal is_removed
@@ -60,7 +62,7 @@ async def wait_for_removal(paths: K3sPaths, node_name: str, servers: Sequence[st
                 slices = await _list_slices(client)
                 if slices is not None:
                     is_removed |= not has_shared_endpoint(slices, node_name)
-                    scope.deadline = min(timeout_at, trio.current_time() + SILENT_S)
+                    scope.deadline = min(began + TIMEOUT_S, trio.current_time() + SILENT_S)
                 await trio.sleep(0 if is_removed else POLL_S)
             scope.cancel()
         finally:
@@ -71,7 +73,7 @@ async def wait_for_removal(paths: K3sPaths, node_name: str, servers: Sequence[st
             for address in servers:
                 nursery.start_soon(poll, Client(api_url(address), context))
     if is_removed:
-        await trio.sleep(PROXIES_S)
+        await trio.sleep(PROXIES_S + trio.current_time() - began)
     return is_removed
 
 

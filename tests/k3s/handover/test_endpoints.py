@@ -49,7 +49,7 @@ def test_only_an_endpoint_with_a_ready_peer_is_waited_for(
 @pytest.mark.parametrize(
     ("shown", "is_removed", "took_s"),
     [
-        (lambda now: [slice_of(me=now < 5, other=True)], True, 5 + PROXIES_S),
+        (lambda now: [slice_of(me=now < 5, other=True)], True, 2 * 5 + PROXIES_S),
         (lambda _: [slice_of(me=True, other=True)], False, TIMEOUT_S),
         (lambda _: None, False, SILENT_S),
     ],
