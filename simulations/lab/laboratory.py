@@ -364,7 +364,9 @@ def _plan(places: Places, wanted: Wanted, environment: Mapping[str, str]) -> Lab
     if wanted.k3s is None:
         require("etcd", purpose="the stand-in for k3s, which runs a real etcd")
     version = binaries.version_of(wanted.k3s)
-    binary = wanted.k3s if wanted.agents else None
+    runtime = None
+    if wanted.k3s is not None and wanted.agents:
+        runtime = pods.find_runtime(wanted.k3s, wanted.images, stock=wanted.stock)
     return LabRecord(
         lab=places.lab,
         k3s_version=version,
@@ -379,7 +381,7 @@ def _plan(places: Places, wanted: Wanted, environment: Mapping[str, str]) -> Lab
         nodes=[],
         ipv6=wanted.ipv6,
         per_box=wanted.per_box,
-        runtime=binary and pods.find_runtime(binary, wanted.images, stock=wanted.stock),
+        runtime=runtime,
     )
 
 
