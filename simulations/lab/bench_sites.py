@@ -8,12 +8,10 @@ took. MESHD_K3S_BIN names a real k3s; else the stand-in runs.
 
 from __future__ import annotations
 
-import http.client
 import json
 import os
 import signal
 import socket
-import ssl
 import sys
 import threading
 import time
@@ -34,7 +32,7 @@ from simulations.lab.kernel import inside_network
 from simulations.lab.laboratory import Laboratory, Wanted
 from simulations.lab.places import NodePlaces, Places
 from simulations.lab.progress import Checklist
-from simulations.lab.servers import TIMEOUT_S, Unanswered, server_on
+from simulations.lab.servers import Unanswered, is_etcd_leader, server_on
 from simulations.lab.shell import PATH, run
 
 RTT_MS = 50.0
@@ -176,7 +174,7 @@ def measure(built: Laboratory, checklist: Checklist) -> Iterator[Figure]:
 def _find(writers: Sequence[HomeWriter], checklist: Checklist, *, leads: bool) -> HomeWriter:
     return checklist.wait(
         f"a home with etcd's {_WHOSE[leads]}",
-        lambda: next((one for one in writers if _leads(one.node) is leads), None),
+        lambda: next((one for one in writers if is_etcd_leader(one.node) is leads), None),
         limit_s=LIMIT_S,
     )
 
@@ -289,28 +287,6 @@ def _names_on(node: NodePlaces, checklist: Checklist) -> set[str]:
         return None
 
     return checklist.wait(f"the objects on {node.name}", listed, limit_s=LIMIT_S)
-
-
-def _leads(node: NodePlaces) -> bool | None:
-    """Whether a node's etcd is the leader, as its metrics say; None if it does not answer.
-
-    K3s serves them on a port of their own, the stand-in's etcd on that of its clients.
-    """
-    tls = node.k3s_folder / "server" / "tls" / "etcd"
-    context = ssl.create_default_context(cafile=tls / "server-ca.crt")
-    context.load_cert_chain(tls / "client.crt", tls / "client.key")
-    for connection in (
-        http.client.HTTPConnection("127.0.0.1", 2381, timeout=TIMEOUT_S),
-        http.client.HTTPSConnection("127.0.0.1", 2379, timeout=TIMEOUT_S, context=context),
-    ):
-        with closing(connection), suppress(OSError, http.client.HTTPException):
-            with inside_network(node.namespace_file):
-                connection.connect()
-            connection.request("GET", "/metrics")
-            said = connection.getresponse().read()
-            if b"\netcd_server_is_leader " in said:
-                return b"\netcd_server_is_leader 1" in said
-    return None
 
 
 def main() -> int:

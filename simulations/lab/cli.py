@@ -23,6 +23,7 @@ from simulations.lab import bench as measurements
 from simulations.lab import glance, inside, laboratory, record, tour
 from simulations.lab.choice import STANDIN, choose
 from simulations.lab.cloudconfig import REPAIR_AFTER_DEFAULT
+from simulations.lab.failover import options as failover
 from simulations.lab.laboratory import Laboratory, Wanted
 from simulations.lab.places import BoxKind, Places
 from simulations.lab.progress import Checklist
@@ -290,7 +291,11 @@ def audit() -> int:
     "With --part slow or theft: the k3s that starts there.",
 )
 @click.option(
-    "--runs", type=int, default=3, show_default=True, help="With --k3s: runs of each kind."
+    "--runs",
+    type=int,
+    default=3,
+    show_default=True,
+    help="With --k3s or --failover: runs of each kind.",
 )
 def bench(
     *,
@@ -300,14 +305,18 @@ def bench(
     quick: bool,
     k3s: Path | None,
     runs: int,
+    **faults: Unpack[failover.Options],
 ) -> int:
     """Measure the mesh against its targets; prints a table, writes JSON."""
     record.require_root()
+    named = os.environ.get("MESHD_K3S_IMAGES")
+    images = Path(named) if named else None
+    if faults["failover"]:
+        return failover.run(_places(), faults, k3s=k3s, images=images, runs=runs, output=output)
     if k3s is not None and parts not in (("slow",), ("theft",)):
         from simulations.lab import formation
 
-        images = os.environ.get("MESHD_K3S_IMAGES")
-        wanted = Wanted(nodes=4, k3s=k3s, images=Path(images) if images else None, boots=False)
+        wanted = Wanted(nodes=4, k3s=k3s, images=images, boots=False)
         return formation.run(_places(), wanted, runs, output)
     effort = replace(measurements.QUICK if quick else measurements.Effort(), k3s=k3s)
     if sizes:
@@ -315,6 +324,9 @@ def bench(
     if parts:
         effort = replace(effort, parts=parts)
     return measurements.run(_places(), effort, output)
+
+
+bench.params.extend(failover.OPTIONS)
 
 
 @demo.command(short_help="Form clusters under random faults.")

@@ -46,6 +46,14 @@ class Glance:
         nodes = self.status["nodes"] if self.status is not None else []
         return frozenset(machine_of(node["name"]) for node in nodes if node["state"] == "alive")
 
+    @property
+    def runs_k3s(self) -> bool:
+        """True if k3s is ready on it, as its own daemon says."""
+        if self.status is None:
+            return False
+        me = self.status["node"]["id"]  # A machine may have got another hostname.
+        return [node["k3s"] for node in self.status["nodes"] if node["id"] == me] == ["ready"]
+
 
 def machine_of(name: str) -> str:
     """Return the laboratory's name of a node, which has a suffix once a machine was wiped.

@@ -14,8 +14,8 @@ from pathlib import Path
 
 from simulations.lab.shell import require
 
-STOCK = ("coredns", "traefik", "klipper-helm", "klipper-lb")
-"""The images without which k3s' own CoreDNS, Traefik and servicelb serve no request."""
+STOCK = ("coredns", "traefik", "klipper-helm", "klipper-lb", "busybox")
+"""The images of k3s' own CoreDNS, Traefik and servicelb, and that of the lab's application."""
 
 _ZSTD = (".tar.zst", ".tzst")
 _ARCHIVES = (".tar", ".tar.gz", ".tgz", ".tar.bz2", ".tbz", ".tar.lz4", *_ZSTD)

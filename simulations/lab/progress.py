@@ -57,7 +57,14 @@ class Checklist:
         print(f"  {mark} {text:<64} {took_s:6.1f} s", file=self._out, flush=True)
         return took_s
 
-    def wait(self, what: str, find: Callable[[], Found | None], *, limit_s: float) -> Found:
+    def wait(
+        self,
+        what: str,
+        find: Callable[[], Found | None],
+        *,
+        limit_s: float,
+        interval_s: float = POLL_S,
+    ) -> Found:
         """Look until `find` finds something; while looking, show `what` on a terminal.
 
         Raises:
@@ -78,7 +85,7 @@ class Checklist:
                     fix="the logs below say why; `meshd demo up` brings up a laboratory to look at",
                 )
             self._show(f"  … {what}")
-            time.sleep(max(POLL_S, POLL_PART * waited_s))
+            time.sleep(max(interval_s, POLL_PART * waited_s))
 
     def _show(self, text: str) -> None:
         if self._live:

@@ -15,8 +15,10 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
+from meshd.errors import MeshdError
 from simulations.lab.kernel import inside_network
 from simulations.lab.places import NodePlaces
+from simulations.lab.shell import run
 
 API_PORT = 6443
 TIMEOUT_S = 3.0
@@ -71,6 +73,19 @@ class Server:
     def put(self, path: str, content: Json) -> Json:
         """Replace the object at `path` by a later version of itself; raises Unanswered."""
         return self._ask("PUT", path, content, {"Content-Type": "application/json"})
+
+    def patch(self, path: str, content: Json) -> Json:
+        """Merge fields into the object at `path` (RFC 7386); raises Unanswered."""
+        return self._ask("PATCH", path, content, {"Content-Type": "application/merge-patch+json"})
+
+    def apply(self, path: str, content: Json) -> Json:
+        """Make or update the object at `path` by server-side apply; raises Unanswered."""
+        headers = {"Content-Type": "application/apply-patch+yaml"}
+        return self._ask("PATCH", f"{path}?fieldManager=lab&force=true", content, headers)
+
+    def delete(self, path: str) -> Json:
+        """Delete the object at `path`; raises Unanswered."""
+        return self._ask("DELETE", path, None, {})
 
     def cluster_uid(self) -> str:
         """Return the uid of namespace kube-system: another cluster has another; or Unanswered."""
@@ -154,6 +169,44 @@ def voters_on(node: NodePlaces) -> tuple[str, ...]:
     """Return etcd's voting members as a node's server lists them; raises Unanswered."""
     with closing(server_on(node)) as server:
         return server.voters()
+
+
+def is_etcd_leader(node: NodePlaces) -> bool | None:
+    """Return whether a node's etcd is the leader, by its metrics; None if it does not answer.
+
+    K3s serves them on a port of their own, the stand-in's etcd on that of its clients.
+    """
+    tls = node.k3s_folder / "server" / "tls" / "etcd"
+    context = ssl.create_default_context(cafile=tls / "server-ca.crt")
+    context.load_cert_chain(tls / "client.crt", tls / "client.key")
+    for connection in (
+        http.client.HTTPConnection("127.0.0.1", 2381, timeout=TIMEOUT_S),
+        http.client.HTTPSConnection("127.0.0.1", 2379, timeout=TIMEOUT_S, context=context),
+    ):
+        with closing(connection), suppress(OSError, http.client.HTTPException):
+            with inside_network(node.namespace_file):
+                connection.connect()
+            connection.request("GET", "/metrics")
+            said = connection.getresponse().read()
+            if b"\netcd_server_is_leader " in said:
+                return b"\netcd_server_is_leader 1" in said
+    return None
+
+
+def transfer_etcd_leadership(leader: NodePlaces, target: NodePlaces) -> None:
+    """Have etcd's leader hand over to another member; raises Unanswered."""
+    status = json.loads(_etcdctl(target, "endpoint", "status", "--write-out=json"))
+    _etcdctl(leader, "move-leader", f"{status[0]['Status']['header']['member_id']:x}")
+
+
+def _etcdctl(node: NodePlaces, *arguments: str) -> str:
+    tls = node.k3s_folder / "server" / "tls" / "etcd"
+    keys = (f"--cacert={tls}/server-ca.crt", f"--cert={tls}/client.crt", f"--key={tls}/client.key")
+    enter = ("nsenter", f"--net={node.namespace_file}")
+    try:
+        return run([*enter, "etcdctl", "--endpoints=https://127.0.0.1:2379", *keys, *arguments])
+    except MeshdError as error:
+        raise Unanswered(error.cause) from None
 
 
 def has_credentials(node: NodePlaces) -> bool:

@@ -7,23 +7,14 @@ from simulations.lab.servers import Json, Server
 
 TILLS = 5  # One for each machine of the tour, so that the lost one has one.
 _NAME = "till"
-_AWAY_S = 5  # Kubernetes gives a lost node's pods five minutes; nobody watches that long.
 
 
 def start(server: Server, known: LabRecord) -> None:
     """Have the cluster run the tills; raises Unanswered."""
     image = known.runtime.pause if known.runtime is not None else "till"
     labels = {"app": _NAME}
-    lost = [
-        {"key": f"node.kubernetes.io/{why}", "operator": "Exists", "effect": "NoExecute"}
-        | {"tolerationSeconds": _AWAY_S}
-        for why in ("not-ready", "unreachable")
-    ]
     containers = [{"name": _NAME, "image": image, "imagePullPolicy": "IfNotPresent"}]
-    template = {
-        "metadata": {"labels": labels},
-        "spec": {"containers": containers, "tolerations": lost},
-    }
+    template = {"metadata": {"labels": labels}, "spec": {"containers": containers}}
     server.post(
         "/apis/apps/v1/namespaces/default/deployments",
         {

@@ -10,6 +10,7 @@ import os
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from contextlib import closing
 from datetime import UTC, datetime
@@ -20,6 +21,8 @@ from meshd.errors import MeshdError, UsageError
 from meshd.firewall import listed
 from meshd.host.programs import module
 from simulations.lab import glance, images, laboratory, tills
+from simulations.lab.failover import placement, polling, recovery, shop
+from simulations.lab.failover.cluster import Cluster
 from simulations.lab.glance import Glance, machine_of
 from simulations.lab.laboratory import Laboratory, Wanted
 from simulations.lab.places import NAMESPACES, NodePlaces, Places
@@ -39,6 +42,7 @@ FAILOVER_S = 240.0
 STATUS_S = 120.0
 REPAIR_S = 600.0
 
+_CALM_S = 5.0  # Without a failed request: the shop is back.
 _LOG_LINES = 25
 _LOG_FOLDER = Path("/var/tmp")  # noqa: S108 - For a person to read after a failure; made 0700.
 
@@ -166,15 +170,15 @@ def _take(built: Laboratory, wanted: Wanted, checklist: Checklist) -> None:
     checklist.say("")
     _show(built, shown, "meshd status")
     checklist.say("")
-    _open_shop(built, holder, checklist)
     voters = checklist.wait(
         "etcd's voters",
         lambda: _voters(built, built.known.names(), at_least=wanted.control_plane),
         limit_s=VOTERS_S,
     )
-    _lose(built, holder, checklist)
+    lose = _lose_with_shop if built.known.is_stock else _lose_with_tills
+    dead = lose(built, holder, checklist)
     if wanted.nodes > len(voters):  # Who is behind a NAT takes no seat.
-        _wait_for_replacement(built, holder, voters, checklist)
+        _wait_for_replacement(built, dead, voters, checklist)
 
 
 def _wait_for_mesh(built: Laboratory, checklist: Checklist) -> None:
@@ -230,15 +234,7 @@ def _formed(built: Laboratory) -> bool | None:
 
 
 def _k3s_ready(built: Laboratory) -> bool | None:
-    return all(map(_runs_k3s, glance.look(built))) or None
-
-
-def _runs_k3s(one: Glance) -> bool:
-    """Whether k3s is ready on a node, as its own daemon says."""
-    if one.status is None:
-        return False
-    me = one.status["node"]["id"]  # A machine may have got another hostname.
-    return [node["k3s"] for node in one.status["nodes"] if node["id"] == me] == ["ready"]
+    return all(one.runs_k3s for one in glance.look(built)) or None
 
 
 def _holder(built: Laboratory) -> str | None:
@@ -278,10 +274,55 @@ def _knows_all(built: Laboratory, name: str, holder: str) -> bool | None:
     return status["cluster"]["nodes_ready"] == len(built.known.names()) or None
 
 
-def _lose(built: Laboratory, holder: str, checklist: Checklist) -> None:
-    """Kill the VIP's holder and show that the cluster goes on without it."""
+def _lose_with_shop(built: Laboratory, holder: str, checklist: Checklist) -> str:
+    """Run a web application, kill the VIP's holder, and measure the outage; return the dead one."""
+    cluster = Cluster(built)
+    polling.retry(checklist, "the shop to be deployed", partial(shop.deploy, cluster))
+    recovery.wait_for_second_replicas(cluster, checklist)
+    recovery.wait_for_cluster(cluster, checklist)
+    holder = checklist.wait("the VIP", lambda: holder_that_answers(built), limit_s=VIP_S)
+    placement.place_pods(cluster, holder, shop.STATELESS, checklist)
+    with shop.client_for(built) as client:
+        polling.wait(checklist, "the shop to answer", partial(client.is_served, 1.0))
+        checklist.done(f"a web shop answers at http://{built.known.vip}/, five times a second")
+        checklist.say(f"    {holder} has a pod of the shop, of Traefik and of CoreDNS.\n")
+        _show(built, holder, "kubectl get pods -o wide")
+        checklist.say("")
+        began = _lose(built, holder, checklist)
+        polling.wait(checklist, "the shop to answer again", partial(client.is_served, _CALM_S))
+    checklist.done(f"the shop has survived {holder}")
+    for name, outage in client.outages(began).items():
+        checklist.say(f"    With {name} it was away for {outage.last_failed_s:.1f} s.")
+    return holder
+
+
+def _lose_with_tills(built: Laboratory, holder: str, checklist: Checklist) -> str:
+    """Run pods that serve nothing, kill the VIP's holder, and time their move; return that one."""
+    names = built.known.names()
+    with closing(through_vip(built, built.node(holder))) as server:
+        tills.start(server, built.known)
+    before = _wait_for_tills(built, holder, names, checklist)
+    checklist.done(f"{tills.TILLS} pods, a shop's tills, run")
+    checklist.say("")
+    _show(built, holder, "kubectl get pods -o wide")
+    checklist.say("")
+    began = _lose(built, holder, checklist)
+    _wait_for_tills(built, holder, [name for name in names if name != holder], checklist)
+    away_s, lost = time.monotonic() - began, before.count(holder)
+    checklist.done(f"all {tills.TILLS} tills run on the other machines")
+    checklist.say(
+        f"    {lost} of {tills.TILLS} had been on {holder}: away for {away_s:.0f} s at most."
+    )
+    what = "The stand-in's pods are only records" if built.known.standin else "These pods are idle"
+    checklist.say(f"    {what}. docs/explanation/real-k3s.md measures real requests.")
+    return holder
+
+
+def _lose(built: Laboratory, holder: str, checklist: Checklist) -> float:
+    """Kill the VIP's holder and show that the cluster goes on; return the monotonic time of it."""
     survivor = built.node(next(name for name in built.known.names() if name != holder))
     checklist.restart()
+    began = time.monotonic()
     built.kill(holder)
     checklist.done(f"{holder} has lost its power")
     heir = checklist.wait(
@@ -304,6 +345,18 @@ def _lose(built: Laboratory, holder: str, checklist: Checklist) -> None:
     )
     checklist.done(f"the others say that {holder} is off")
 
+    def has_settled() -> bool | None:
+        status = next(one.status for one in glance.look(built) if one.name == survivor.name)
+        return (
+            status is not None and status["headline"]["title"].startswith(f"{holder} is")
+        ) or None
+
+    checklist.wait("the other servers to settle", has_settled, limit_s=FAILOVER_S)
+    checklist.say("")
+    _show(built, survivor.name, "meshd status | head -2")
+    checklist.say("")
+    return began
+
 
 def _wait_for_replacement(
     built: Laboratory, dead: str, before: Sequence[str], checklist: Checklist
@@ -311,33 +364,16 @@ def _wait_for_replacement(
     """Wait until a worker has become a server in place of a dead one."""
     survivors = [name for name in built.known.names() if name != dead]
 
-    def has_settled() -> bool | None:
-        status = next(one.status for one in glance.look(built) if one.name == survivors[0])
-        return (status is not None and status["headline"]["title"].startswith(f"{dead} is")) or None
-
-    checklist.wait("the other servers to settle", has_settled, limit_s=FAILOVER_S)
-    checklist.say("")
-    _show(built, survivors[0], "meshd status | head -2")
-    checklist.say("")
-
     def successor() -> str | None:
         now = _voters(built, survivors, at_least=len(before)) or ()
         if any(machine_of(voter) == dead for voter in now):
             return None
         new = {machine_of(voter) for voter in now if voter not in before}
         glances = glance.look(built) if new else ()
-        return next((one.name for one in glances if one.name in new and _runs_k3s(one)), None)
+        return next((one.name for one in glances if one.name in new and one.runs_k3s), None)
 
-    name = checklist.wait(
-        f"a worker to take its place: Kubernetes waits 50 s for {dead}",
-        successor,
-        limit_s=REPAIR_S,
-    )
+    name = checklist.wait(f"a worker to take the place of {dead}", successor, limit_s=REPAIR_S)
     checklist.done(f"{name} has taken the place of {dead}: {len(before)} servers run again")
-    _wait_for_tills(built, name, survivors, checklist)
-    checklist.say(
-        "    They ask to be replaced quickly. By default Kubernetes waits five minutes more."
-    )
     checklist.say("")
     _show(built, name, "kubectl get nodes")
     checklist.say("")
@@ -345,32 +381,20 @@ def _wait_for_replacement(
     checklist.say("")
 
 
-def _open_shop(built: Laboratory, holder: str, checklist: Checklist) -> None:
-    """Run some pods, so that a reader sees what becomes of them."""
-    with closing(through_vip(built, built.node(holder))) as server:
-        tills.start(server, built.known)
-    _wait_for_tills(built, holder, built.known.names(), checklist)
-    checklist.say("")
-    _show(built, holder, "kubectl get pods -o wide")
-    checklist.say("")
-
-
 def _wait_for_tills(
     built: Laboratory, credentials: str, names: Sequence[str], checklist: Checklist
-) -> None:
-    """Wait until all tills run on machines with these names."""
-    where = "" if len(names) == len(built.known.names()) else " on the other machines"
+) -> list[str]:
+    """Wait until all tills run on machines with these names; return the machine of each."""
 
-    def run() -> bool | None:
+    def run() -> list[str] | None:
         with closing(through_vip(built, built.node(credentials))) as server:
             try:
-                found = tills.places(server)
+                found = [*map(machine_of, tills.places(server))]
             except Unanswered:
                 return None
-        return (len(found) == tills.TILLS and {*map(machine_of, found)} <= {*names}) or None
+        return found if len(found) == tills.TILLS and {*found} <= {*names} else None
 
-    checklist.wait("the shop's tills", run, limit_s=FAILOVER_S)
-    checklist.done(f"{tills.TILLS} pods, a shop's tills, run{where}")
+    return checklist.wait("the shop's tills", run, limit_s=REPAIR_S)
 
 
 def _write(built: Laboratory, credentials: NodePlaces, survivor: NodePlaces) -> str | None:

@@ -238,7 +238,10 @@ def test_oom_scores_are_kept_where_the_host_withholds_the_right_to_lower_them(
 def _air_gap_archive(folder: Path) -> None:
     """Write archives with the names and the compression of a release's."""
     names = ("mirrored-pause", "mirrored-coredns-coredns", "mirrored-library-traefik")
-    tags = [f"rancher/{name}:1" for name in (*names, "klipper-helm", "klipper-lb")]
+    tags = [
+        f"rancher/{name}:1"
+        for name in (*names, "mirrored-library-busybox", "klipper-helm", "klipper-lb")
+    ]
     _archive(folder / "k3s-airgap-images-amd64.tar", *tags)
     subprocess.run(["zstd", "-q", "--rm", folder / "k3s-airgap-images-amd64.tar"], check=True)
     _archive(folder / "kube-vip.tar", _VIP_IMAGE)

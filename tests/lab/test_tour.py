@@ -42,6 +42,9 @@ def test_the_tour_forms_loses_a_server_replaces_it_and_leaves_nothing(bench: Ben
     (lost,) = re.findall(r"(n\d) has lost its power", run.err)
     assert [one for one in places[:5] if one.startswith(lost)]
     assert not [one for one in places[5:] if one.startswith(lost)]
+    was_there = sum(one.startswith(lost) for one in places[:5])
+    assert re.search(rf"{was_there} of 5 had been on {lost}: away for \d+ s at most", run.err)
+    assert "The stand-in's pods are only records" in run.err
     assert "meshd demo up --wait" in run.err.splitlines()[-1]
     assert removal.leftovers(bench.places) == ()
 

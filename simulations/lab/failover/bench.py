@@ -1,0 +1,210 @@
+"""`meshd demo bench --failover`: runs the scenarios in one lab, and writes what it measured.
+
+Invariant: each result is printed and written as soon as it is known, so an interrupted benchmark
+loses one run at most.
+"""
+
+from __future__ import annotations
+
+import os
+import platform
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+
+import msgspec
+
+from meshd.errors import UsageError
+from meshd.k3s.api import is_ready
+from simulations.lab import images, laboratory, pods, tour
+from simulations.lab.failover import drawing, placement, recovery, results, shop
+from simulations.lab.failover.client import TIMEOUT_S, Client
+from simulations.lab.failover.cluster import Cluster
+from simulations.lab.failover.duplicates import DuplicateWatch
+from simulations.lab.failover.polling import retry, wait
+from simulations.lab.failover.results import Result
+from simulations.lab.failover.scenarios import SCENARIOS, Trial
+from simulations.lab.laboratory import Laboratory, Wanted
+from simulations.lab.places import Places
+from simulations.lab.progress import Checklist
+from simulations.lab.shell import require
+
+_SERVED_BEFORE_S = 3.0
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Plan:
+    """The runs of a benchmark.
+
+    Args:
+        runs: of each scenario with failover.
+        runs_without: of each scenario without.
+        limit_s: a run ends that long after its fault, even if requests still fail.
+        calm_s: a run ends once no request has failed for that long.
+        output: the JSON file; the SVG is written beside it.
+    """
+
+    scenarios: Sequence[str]
+    runs: int
+    runs_without: int
+    limit_s: float
+    calm_s: float
+    output: Path
+
+
+def run_in_new_lab(
+    places: Places, plan: Plan, k3s: Path, folder: Path | None, *, overlay: bool
+) -> int:
+    """Build a lab of three servers and a worker, run the benchmark there, and remove the lab."""
+    folder = pods.image_folder(k3s, folder)
+    if missing := images.missing_for_stock(folder):
+        raise UsageError("MESH-8022", f"{folder} has no image of {', '.join(missing)}")
+    wanted = Wanted(nodes=4 - overlay, nat=int(overlay), k3s=k3s, images=folder, stock=True)
+    checklist = Checklist()
+    lab = Laboratory.up(places, wanted, {})
+    try:
+        tour.announce(lab, wanted, checklist)
+        tour.wait_for_cluster(lab, checklist)
+        return run(lab, plan)
+    finally:
+        laboratory.down(places)
+
+
+def run(lab: Laboratory, plan: Plan) -> int:
+    """Run the benchmark in a lab that is up; return 1 if a promise was broken, whatever the times.
+
+    Raises:
+        MeshdError: the lab is of another kind, or did not recover from a fault.
+    """
+    require("etcdctl", purpose="moving etcd's leadership")
+    cluster = Cluster(lab)
+    if not lab.known.is_stock or lab.known.vip is None:
+        raise UsageError("MESH-8022", f"{lab.places.lab} runs no k3s as it comes, with a VIP")
+    if not 3 <= len(cluster.servers()) < len(lab.nodes()):
+        raise UsageError("MESH-8022", f"{lab.places.lab} has not three servers and a worker")
+    found: list[Result] = []
+    for result in _measure_all(cluster, plan, Checklist()):
+        found.append(result)
+        print(results.format_run(result), flush=True)
+        _write(lab, found, plan.output)
+    if found:
+        print(f"\n{drawing.draw_text(found)}\n\n{results.format_table(found)}")
+        print(f"medians; JSON: {plan.output}; picture: {plan.output.with_suffix('.svg')}")
+    return int(any(one.violations for one in found))
+
+
+def _measure_all(cluster: Cluster, plan: Plan, checklist: Checklist) -> Iterator[Result]:
+    lab = cluster.lab
+    has_overlay = any(node.is_behind_box for node in lab.nodes())
+    recovery.boot_all(lab)
+    retry(checklist, "the application to be deployed", partial(shop.deploy, cluster))
+    for failover, runs in ((True, plan.runs), (False, plan.runs_without)):
+        # k3s does not start without meshd where it uses meshd's overlay.
+        names = [one for one in plan.scenarios if failover or not has_overlay or one != "power"]
+        if not runs:
+            continue
+        try:
+            recovery.write_configs(lab, failover=failover)
+            recovery.restart_daemons(lab, checklist)
+            recovery.wait_for_cluster(cluster, checklist)
+            if failover:
+                recovery.wait_for_second_replicas(cluster, checklist)
+            else:
+                undo = partial(recovery.remove_second_replicas, cluster)
+                wait(checklist, "one of CoreDNS and Traefik", undo)
+            for name in names * runs:
+                yield _measure(cluster, name, plan, checklist, failover=failover)
+        finally:
+            recovery.write_configs(lab, failover=True)
+    if plan.runs_without:
+        recovery.restart_daemons(lab, checklist)
+
+
+def _measure(
+    cluster: Cluster, name: str, plan: Plan, checklist: Checklist, *, failover: bool
+) -> Result:
+    lab, scenario = cluster.lab, SCENARIOS[name]
+    victim = _prepare(cluster, scenario.victim, checklist)
+    with shop.client_for(lab) as client, DuplicateWatch(lab.nodes(), shop.DATABASE.name) as watch:
+        wait(checklist, "the application to answer", partial(client.is_served, _SERVED_BEFORE_S))
+        leaders = wait(checklist, "the leaders", cluster.leaders)
+        replicas = wait(
+            checklist,
+            "replicas",
+            lambda: {w.name: shop.replicas(cluster, w) for w in shop.WORKLOADS},
+        )
+        before, load = wait(checklist, "the pods", partial(_versions, cluster)), os.getloadavg()[0]
+        trial = Trial(
+            cluster=cluster, victim=lab.node(victim), failover=failover, checklist=checklist,
+            began=time.monotonic(),
+        )  # fmt: skip
+        scenario.cause(trial)
+        recovered = _observe(client, trial.began, plan)
+        ended, loads = time.monotonic() - TIMEOUT_S, (load, os.getloadavg()[0])
+        after = retry(checklist, "the pods", partial(_versions, cluster))
+        recovery.boot_all(lab)
+        recovery.wait_for_cluster(cluster, checklist)
+    touched = tuple(pod for pod, version in before.items() if after.get(pod) != version)
+    return Result(
+        scenario=name,
+        title=scenario.title,
+        failover=failover,
+        victim=victim,
+        roles=tuple(role for role, machine in leaders.items() if machine == victim),
+        replicas=replicas,
+        outages=client.outages(trial.began, ended),
+        recovered=recovered,
+        observed_s=round(ended - trial.began, 2),
+        return_failed_s={app: one.failed_s for app, one in client.outages(ended).items()},
+        pods_touched=touched,
+        stateful_copies=watch.most,
+        load=loads,
+        violations=results.find_violations(watch.most, touched if scenario.spares_pods else ()),
+    )
+
+
+def _prepare(cluster: Cluster, kind: placement.Victim, checklist: Checklist) -> str:
+    """Return the machine to be hit, once it has its roles and a pod of everything."""
+    recovery.restart_daemons(cluster.lab, checklist)
+    recovery.wait_for_cluster(cluster, checklist)
+    placed = None
+    # A leader may move while pods do.
+    while (victim := placement.choose_victim(cluster, kind, checklist)) != placed:
+        placement.place_pods(cluster, victim, shop.WORKLOADS, checklist)
+        placed = victim
+    wait(checklist, "all pods to be ready", partial(shop.has_settled, cluster))
+    return victim
+
+
+def _observe(client: Client, began: float, plan: Plan) -> bool:
+    """Wait until no request has failed for a while; return false if the time was up before."""
+    caused = time.monotonic()
+    while not client.is_served(plan.calm_s, since=caused):
+        if time.monotonic() > max(began + plan.limit_s, caused + plan.calm_s + 2 * TIMEOUT_S):
+            return False
+        time.sleep(0.5)
+    return True
+
+
+def _versions(cluster: Cluster) -> dict[str, str]:
+    """Return {name: resourceVersion} of the pods that are ready."""
+    ready = (pod["metadata"] for pod in cluster.pods() if is_ready(pod))
+    return {one["name"]: one["resourceVersion"] for one in ready}
+
+
+def _write(lab: Laboratory, found: Sequence[Result], output: Path) -> None:
+    content = {
+        "api_version": "meshd/v1",
+        "kind": "FailoverBench",
+        "at": datetime.now(UTC).isoformat(timespec="seconds"),
+        "machine": {"cpus": os.cpu_count(), "kernel": platform.release()},
+        "k3s": lab.known.k3s_version,
+        "nodes": lab.known.names(),
+        "runs": found,
+    }
+    output.parent.mkdir(parents=True, exist_ok=True)
+    output.write_bytes(msgspec.json.format(msgspec.json.encode(content), indent=1) + b"\n")
+    output.with_suffix(".svg").write_text(drawing.draw_svg(found), encoding="utf-8")

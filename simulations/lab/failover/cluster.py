@@ -1,0 +1,80 @@
+"""A lab's cluster as seen from outside meshd: its pods, its leaders, and whether it has settled."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+
+from meshd.k3s.api import is_ready
+from simulations.lab import network
+from simulations.lab.glance import machine_of
+from simulations.lab.inside import init_of
+from simulations.lab.laboratory import Laboratory
+from simulations.lab.places import NodePlaces
+from simulations.lab.servers import Json, Server, Unanswered, is_etcd_leader, server_on
+
+LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases"
+
+
+class Cluster:
+    """Reads the API of whichever server answers; each method raises Unanswered if none does."""
+
+    def __init__(self, lab: Laboratory) -> None:
+        self.lab = lab
+
+    def servers(self) -> list[NodePlaces]:
+        """Return the nodes that have etcd's database on their disks."""
+        return [one for one in self.lab.nodes() if (one.k3s_folder / "server/db/etcd").exists()]
+
+    def connect(self) -> closing[Server]:
+        """Return an API server that answers, as a context that closes it."""
+        for node in filter(init_of, self.servers()):
+            server = server_on(node)
+            with suppress(Unanswered):
+                server.cluster_uid()
+                return closing(server)
+        raise Unanswered("no API server answers")
+
+    def get(self, path: str) -> Json:
+        """Return the object at a path."""
+        with self.connect() as server:
+            return server.get(path)
+
+    def pods(self) -> list[Json]:
+        """Return the pods that are to stay."""
+        found = self.get("/api/v1/pods")["items"]
+        return [pod for pod in found if "deletionTimestamp" not in pod["metadata"]]
+
+    def node_names(self) -> dict[str, str]:
+        """Return {machine: the name of its Node}."""
+        names = (node["metadata"]["name"] for node in self.get("/api/v1/nodes")["items"])
+        return {machine_of(name): name for name in names}
+
+    def leaders(self) -> dict[str, str]:
+        """Return {role: the machine that has it}; a role that none or two have is left out."""
+        servers, vip = self.servers(), self.lab.known.vip
+        lease = self.get(f"{LEASES}/kube-controller-manager")
+        found = {
+            "vip": [node.name for node in servers if vip in network.addresses(node)],
+            "etcd": [node.name for node in servers if is_etcd_leader(node)],
+            # It names itself by the hostname.
+            "controller-manager": [
+                machine_of(lease["spec"].get("holderIdentity", "").split("_")[0])
+            ],
+        }
+        return {role: names[0] for role, names in found.items() if len(names) == 1 and names[0]}
+
+    def are_nodes_ready(self) -> bool:
+        """Return whether every machine has a Node that is Ready and takes pods."""
+        nodes = self.get("/api/v1/nodes")["items"]
+        usable = [node for node in nodes if is_ready(node) and not node["spec"].get("taints")]
+        return len(usable) == len(self.lab.nodes())
+
+
+def machine_of_pod(pod: Json) -> str:
+    """Return the machine that a pod is bound to; "" if it is bound to none."""
+    return machine_of(pod["spec"].get("nodeName", ""))
+
+
+def path_of_pod(pod: Json) -> str:
+    """Return a pod's path in the API."""
+    return f"/api/v1/namespaces/{pod['metadata']['namespace']}/pods/{pod['metadata']['name']}"

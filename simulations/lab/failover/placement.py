@@ -1,0 +1,102 @@
+"""Chooses the machine that a fault will hit, and moves to it what it is to have.
+
+Invariant: no Node stays cordoned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from functools import partial
+from typing import Literal
+
+from meshd.k3s.manifests import LEASE_NAME
+from simulations.lab.failover import shop
+from simulations.lab.failover.cluster import LEASES, Cluster, machine_of_pod, path_of_pod
+from simulations.lab.failover.polling import retry, wait
+from simulations.lab.failover.shop import Workload
+from simulations.lab.progress import Checklist
+from simulations.lab.servers import transfer_etcd_leadership
+
+Victim = Literal["worker", "follower", "leader"]
+"""A worker; a server without VIP and etcd's leadership; the server with these and the Lease of the
+controller manager."""
+
+
+def choose_victim(cluster: Cluster, kind: Victim, checklist: Checklist) -> str:
+    """Return a machine of that kind, after moving VIP and etcd's leadership where need be."""
+    servers = [node.name for node in cluster.servers()]
+    if kind == "worker":
+        return [name for name in cluster.lab.known.names() if name not in servers][-1]
+
+    def choose() -> str | None:
+        leaders = cluster.leaders()
+        if len(leaders) < 3:
+            return None
+        # This Lease cannot be moved: a k3s that loses it ends.
+        leader = leaders["controller-manager"]
+        followers = [name for name in servers if name not in leaders.values()]
+        if kind == "follower" and followers:
+            return followers[0]
+        if leaders["etcd"] != leader:
+            transfer_etcd_leadership(*map(cluster.lab.node, (leaders["etcd"], leader)))
+        elif leaders["vip"] != leader:
+            _move_vip(cluster, leaders["vip"], leader)
+        else:
+            return leader
+        return None
+
+    return wait(checklist, "the leaders to move", choose)
+
+
+def _move_vip(cluster: Cluster, holder: str, target: str) -> None:
+    """Give kube-vip's Lease to another server, and replace the pod that held it.
+
+    That one would end for having lost it, and wait longer each time until it is started again.
+    """
+    path, name = f"{LEASES}/{LEASE_NAME}", cluster.node_names()[target]
+    if cluster.get(path)["spec"].get("holderIdentity") == name:
+        return
+    now = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%S.%fZ")
+    pods = [pod for pod in cluster.pods() if pod["metadata"]["name"].startswith("kube-vip-")]
+    with cluster.connect() as server:
+        server.patch(path, {"spec": {"holderIdentity": name, "renewTime": now}})
+        for pod in pods:
+            if machine_of_pod(pod) == holder:
+                server.delete(path_of_pod(pod))
+
+
+def place_pods(
+    cluster: Cluster, machine: str, workloads: Sequence[Workload], checklist: Checklist
+) -> None:
+    """Move one pod of each workload to a machine, unless one is there, and wait until all run."""
+    others = [
+        name
+        for one, name in wait(checklist, "the Nodes", cluster.node_names).items()
+        if one != machine
+    ]
+
+    def cordon(*, is_on: bool) -> None:
+        with cluster.connect() as server:
+            for name in others:
+                server.patch(f"/api/v1/nodes/{name}", {"spec": {"unschedulable": is_on or None}})
+
+    def are_placed() -> bool:
+        pods = cluster.pods()
+        return all(machine in map(machine_of_pod, one.select(pods)) for one in workloads)
+
+    def evict() -> None:
+        pods = cluster.pods()
+        with cluster.connect() as server:
+            for own in (one.select(pods) for one in workloads):
+                if own and not {machine, ""} & {*map(machine_of_pod, own)}:
+                    server.delete(path_of_pod(own[0]))
+
+    if not retry(checklist, "the pods", are_placed):
+        try:
+            retry(checklist, "the other Nodes to be cordoned", partial(cordon, is_on=True))
+            retry(checklist, "pods to be deleted", evict)
+            wait(checklist, f"pods to move to {machine}", are_placed)
+        finally:
+            retry(checklist, "the Nodes to be uncordoned", partial(cordon, is_on=False))
+    wait(checklist, "all pods to be ready", partial(shop.has_settled, cluster))

@@ -1,0 +1,84 @@
+"""Brings a lab back to where a run begins: all machines on, all pods ready, fresh daemons."""
+
+from __future__ import annotations
+
+import signal
+import time
+from functools import partial
+
+from simulations.lab import cloudconfig, glance, witness
+from simulations.lab.failover import shop
+from simulations.lab.failover.cluster import Cluster
+from simulations.lab.failover.polling import wait
+from simulations.lab.laboratory import Laboratory
+from simulations.lab.power import send_signal
+from simulations.lab.progress import Checklist
+
+_TRAEFIK_CONFIGS = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs"
+_SCALING_S = 120.0
+
+
+def wait_for_cluster(cluster: Cluster, checklist: Checklist) -> None:
+    """Wait until all daemons reach one another, and k3s and the application run everywhere."""
+    names = frozenset(cluster.lab.known.names())
+
+    def is_whole() -> bool:
+        return all(one.sees == names and one.runs_k3s for one in glance.look(cluster.lab))
+
+    wait(checklist, "meshd and k3s to run on all machines", is_whole)
+    wait(checklist, "all pods to be ready", partial(shop.has_settled, cluster))
+
+
+def boot_all(lab: Laboratory) -> None:
+    """Boot the machines that are off, and reboot those that run k3s without meshd."""
+    for node in lab.nodes():
+        if witness.recorded(node, "running.json") is None and witness.daemon_of(node) is None:
+            lab.kill(node.name)
+    for node in lab.nodes():
+        lab.start(node.name)
+
+
+def restart_daemons(lab: Laboratory, checklist: Checklist) -> None:
+    """Restart meshd everywhere: it reads its file, and forgets which machines came back lately."""
+    old = {pid for pid in map(witness.daemon_of, lab.nodes()) if pid is not None}
+    for pid in old:
+        send_signal(pid, signal.SIGTERM)
+    wait(
+        checklist,
+        "meshd to restart",
+        lambda: not {None, *old} & {*map(witness.daemon_of, lab.nodes())},
+    )
+
+
+def write_configs(lab: Laboratory, *, failover: bool) -> None:
+    """Give each node the lab's cloud-config, as it is or with the failover off."""
+    text = lab.places.cloud_config.read_text(encoding="utf-8")
+    if not failover:
+        text = cloudconfig.with_setting(text, "failover_after", "off")
+    for node in lab.nodes():
+        node.cloud_config.write_text(text, encoding="utf-8")
+
+
+def wait_for_second_replicas(cluster: Cluster, checklist: Checklist) -> None:
+    """Wait until meshd has scaled CoreDNS and Traefik; if it does not, say so and go on."""
+    deadline = time.monotonic() + _SCALING_S
+
+    def are_scaled() -> bool:
+        return all(shop.replicas(cluster, one) > 1 for one in (shop.COREDNS, shop.TRAEFIK))
+
+    wait(
+        checklist, "two of CoreDNS and Traefik", lambda: are_scaled() or time.monotonic() > deadline
+    )
+    if time.monotonic() > deadline:
+        checklist.say(f"  CoreDNS and Traefik were not scaled to two within {_SCALING_S:.0f} s")
+
+
+def remove_second_replicas(cluster: Cluster) -> bool:
+    """Undo meshd's scaling; return whether k3s' one of each is left. Raises Unanswered."""
+    with cluster.connect() as server:
+        server.patch(shop.COREDNS.path, {"spec": {"replicas": 1}})
+        if any(
+            one["metadata"]["name"] == "traefik" for one in server.get(_TRAEFIK_CONFIGS)["items"]
+        ):
+            server.delete(f"{_TRAEFIK_CONFIGS}/traefik")
+    return shop.replicas(cluster, shop.TRAEFIK) == 1

@@ -1,0 +1,144 @@
+"""The faults of the benchmark. Each function returns when its fault has been caused in full."""
+
+from __future__ import annotations
+
+import os
+import signal
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+
+from simulations.lab import network, witness
+from simulations.lab.failover.cluster import Cluster
+from simulations.lab.failover.placement import Victim
+from simulations.lab.failover.polling import wait
+from simulations.lab.failover.recovery import wait_for_cluster
+from simulations.lab.inside import init_of
+from simulations.lab.places import DISKS, NodePlaces
+from simulations.lab.power import send_signal
+from simulations.lab.progress import Checklist
+
+_REBOOT_S = 20.0  # From power-off until a small machine's services start; a guess.
+_DAEMON_AWAY_S = 20.0  # Longer than meshd takes to find a machine dead and to move its pods.
+_SHORT_S = 7.0
+_LONG_S = 75.0  # Longer than the 50 s after which Kubernetes gives a Node up.
+
+
+@dataclass(slots=True, kw_only=True)
+class Trial:
+    """One run of a scenario.
+
+    Args:
+        failover: false for the run to compare with.
+        began: `time.monotonic` at the fault; a scenario may set it later.
+    """
+
+    cluster: Cluster
+    victim: NodePlaces
+    failover: bool
+    checklist: Checklist
+    began: float
+
+
+@dataclass(frozen=True, slots=True)
+class Scenario:
+    """A fault.
+
+    Args:
+        victim: the machine that has a pod of everything.
+        spares_pods: it fails if a pod is written to.
+    """
+
+    title: str
+    victim: Victim
+    cause: Callable[[Trial], None]
+    spares_pods: bool = False
+
+
+def _cut_power(trial: Trial) -> None:
+    network.unplug(trial.victim)  # Now: `kill` may have to wait for another laboratory.
+    trial.began = time.monotonic()
+    trial.cluster.lab.kill(trial.victim.name)
+
+
+def _reboot(trial: Trial) -> None:
+    trial.cluster.lab.shut_down(trial.victim.name)
+    time.sleep(_REBOOT_S)
+    trial.cluster.lab.start(trial.victim.name)
+    wait_for_cluster(trial.cluster, trial.checklist)
+
+
+def _restart_k3s(trial: Trial) -> None:
+    """Change a file that k3s reads when it starts, so that meshd restarts each in turn."""
+    before = {node: witness.recorded(node, "running.json") for node in trial.cluster.lab.nodes()}
+    text = f"mirrors:\n  {os.urandom(4).hex()}.invalid: {{}}\n"
+    for node in before:
+        folder = node.disk / DISKS[Path("/etc/rancher")] / "k3s"
+        (folder / "registries.yaml").write_text(text, encoding="ascii")
+    for node, pid in before.items():
+        wait(trial.checklist, f"k3s to restart on {node.name}", partial(_runs_another, node, pid))
+    wait_for_cluster(trial.cluster, trial.checklist)
+
+
+def _runs_another(node: NodePlaces, pid: int | None) -> bool:
+    return witness.recorded(node, "running.json") not in {None, pid}
+
+
+def _interrupt_daemon(number: signal.Signals, trial: Trial) -> None:
+    init, daemon = init_of(trial.victim), witness.daemon_of(trial.victim)
+    assert init is not None
+    assert daemon is not None
+    try:
+        send_signal(init, signal.SIGSTOP)  # It would start another one after 2 s.
+        send_signal(daemon, number)
+        time.sleep(_DAEMON_AWAY_S)
+    finally:
+        send_signal(daemon, signal.SIGCONT)
+        send_signal(init, signal.SIGCONT)
+
+
+def _pull_cable(seconds: float, trial: Trial) -> None:
+    try:
+        network.unplug(trial.victim)
+        time.sleep(seconds)
+    finally:
+        network.plug(trial.victim)
+
+
+def _cut_all_power(trial: Trial) -> None:
+    """Count from power-on. Without failover k3s runs without meshd, from the same files."""
+    lab, servers = trial.cluster.lab, trial.cluster.servers()
+    for node in lab.nodes():
+        network.unplug(node)
+    for node in lab.nodes():
+        lab.kill(node.name)
+    trial.began = time.monotonic()
+    for node in lab.nodes():
+        alone = (str(lab.places.binaries / "k3s"), "server" if node in servers else "agent")
+        lab.start(node.name, program=() if trial.failover else alone)
+
+
+SCENARIOS = {
+    "worker": Scenario("a worker dies", "worker", _cut_power),
+    "server": Scenario("a server without VIP or etcd's leader dies", "follower", _cut_power),
+    "leader": Scenario("the server with the VIP and all leaders dies", "leader", _cut_power),
+    "reboot": Scenario("that server is rebooted in good order", "leader", _reboot),
+    "restart": Scenario("k3s is restarted on all machines in turn", "leader", _restart_k3s),
+    "meshd-frozen": Scenario(
+        f"meshd is frozen for {_DAEMON_AWAY_S:.0f} s", "leader",
+        partial(_interrupt_daemon, signal.SIGSTOP), spares_pods=True,
+    ),
+    "meshd-killed": Scenario(
+        f"meshd is killed, and away for {_DAEMON_AWAY_S:.0f} s", "leader",
+        partial(_interrupt_daemon, signal.SIGKILL), spares_pods=True,
+    ),
+    "cable": Scenario(
+        f"a server's cable is out for {_SHORT_S:.0f} s", "follower", partial(_pull_cable, _SHORT_S)
+    ),
+    "cable-long": Scenario(
+        f"a worker's cable is out for {_LONG_S:.0f} s", "worker", partial(_pull_cable, _LONG_S)
+    ),
+    "power": Scenario("all machines lose their power; from power-on", "leader", _cut_all_power),
+}  # fmt: skip
