@@ -105,6 +105,7 @@ _EXAMPLES = {
         meshd demo bench --quick
         meshd demo bench --nodes 10 --part idle
         meshd demo bench --k3s /usr/local/bin/k3s --runs 1
+        meshd demo bench --k3s /usr/local/bin/k3s --failover --scenario leader
     """,
     "meshd demo chaos": """
         meshd demo chaos --cycles 1
