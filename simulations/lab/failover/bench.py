@@ -18,11 +18,10 @@ from pathlib import Path
 import msgspec
 
 from meshd.errors import UsageError
-from meshd.k3s.api import is_ready
 from simulations.lab import images, laboratory, pods, tour
 from simulations.lab.failover import drawing, placement, recovery, results, shop
 from simulations.lab.failover.client import TIMEOUT_S, Client
-from simulations.lab.failover.cluster import Cluster
+from simulations.lab.failover.cluster import Cluster, is_ready
 from simulations.lab.failover.duplicates import DuplicateWatch
 from simulations.lab.failover.polling import retry, wait
 from simulations.lab.failover.results import Result

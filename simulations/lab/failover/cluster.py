@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from contextlib import closing, suppress
 
-from meshd.k3s.api import is_ready
 from simulations.lab import network
 from simulations.lab.glance import machine_of
 from simulations.lab.inside import init_of
@@ -68,6 +67,12 @@ class Cluster:
         nodes = self.get("/api/v1/nodes")["items"]
         usable = [node for node in nodes if is_ready(node) and not node["spec"].get("taints")]
         return len(usable) == len(self.lab.nodes())
+
+
+def is_ready(thing: Json) -> bool:
+    """Return whether a pod or a Node is Ready; meshd's own would slow the start of every verb."""
+    conditions = thing["status"].get("conditions", ())
+    return any((one["type"], one["status"]) == ("Ready", "True") for one in conditions)
 
 
 def machine_of_pod(pod: Json) -> str:

@@ -10,7 +10,6 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Literal
 
-from meshd.k3s.manifests import LEASE_NAME
 from simulations.lab.failover import shop
 from simulations.lab.failover.cluster import LEASES, Cluster, machine_of_pod, path_of_pod
 from simulations.lab.failover.polling import retry, wait
@@ -54,6 +53,8 @@ def _move_vip(cluster: Cluster, holder: str, target: str) -> None:
 
     That one would end for having lost it, and wait longer each time until it is started again.
     """
+    from meshd.k3s.manifests import LEASE_NAME  # noqa: PLC0415 - Every verb would wait for it.
+
     path, name = f"{LEASES}/{LEASE_NAME}", cluster.node_names()[target]
     if cluster.get(path)["spec"].get("holderIdentity") == name:
         return

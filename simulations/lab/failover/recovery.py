@@ -14,7 +14,8 @@ from simulations.lab.laboratory import Laboratory
 from simulations.lab.power import send_signal
 from simulations.lab.progress import Checklist
 
-_TRAEFIK_CONFIGS = "/apis/helm.cattle.io/v1/namespaces/kube-system/helmchartconfigs"
+_HELM = "/apis/helm.cattle.io/v1/namespaces/kube-system"
+_TRAEFIK_CONFIGS = f"{_HELM}/helmchartconfigs"
 _SCALING_S = 120.0
 
 
@@ -75,8 +76,12 @@ def wait_for_second_replicas(cluster: Cluster, checklist: Checklist) -> None:
 
 def remove_second_replicas(cluster: Cluster) -> bool:
     """Undo meshd's scaling; return whether k3s' one of each is left. Raises Unanswered."""
+    from meshd.k3s.failover.replicas import SCALED  # noqa: PLC0415 - As in `placement`.
+
+    unmarked = {"metadata": {"annotations": {SCALED: None}}}  # Else meshd never scales them again.
     with cluster.connect() as server:
-        server.patch(shop.COREDNS.path, {"spec": {"replicas": 1}})
+        server.patch(shop.COREDNS.path, unmarked | {"spec": {"replicas": 1}})
+        server.patch(f"{_HELM}/helmcharts/traefik", unmarked)
         if any(
             one["metadata"]["name"] == "traefik" for one in server.get(_TRAEFIK_CONFIGS)["items"]
         ):

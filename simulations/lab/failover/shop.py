@@ -9,10 +9,9 @@ from pathlib import Path
 
 import yaml
 
-from meshd.k3s.api import is_ready
 from simulations.lab import images
 from simulations.lab.failover.client import Client
-from simulations.lab.failover.cluster import Cluster, machine_of_pod
+from simulations.lab.failover.cluster import Cluster, is_ready, machine_of_pod
 from simulations.lab.laboratory import Laboratory
 from simulations.lab.places import NAMESPACES
 from simulations.lab.servers import Json
