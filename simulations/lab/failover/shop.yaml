@@ -34,6 +34,7 @@ spec:
         image: rancher/mirrored-library-busybox:1.36.1
         command: [/www/cgi-bin/serve]
         env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+        resources: {requests: {cpu: 100m, memory: 8Mi}}
         readinessProbe: {httpGet: {path: /ready, port: 8080}, periodSeconds: 2}
         volumeMounts: [{name: scripts, mountPath: /www/cgi-bin}]
       volumes: [{name: scripts, configMap: {name: shop, defaultMode: 0755}}]
@@ -58,6 +59,7 @@ spec:
         image: rancher/mirrored-library-busybox:1.36.1
         command: [/www/cgi-bin/serve]
         env: [{name: NODE, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}]
+        resources: {requests: {cpu: 100m, memory: 8Mi}}
         readinessProbe: {httpGet: {path: /ready, port: 8080}, periodSeconds: 2}
         volumeMounts: [{name: scripts, mountPath: /www/cgi-bin}]
       volumes: [{name: scripts, configMap: {name: shop, defaultMode: 0755}}]
