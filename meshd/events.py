@@ -16,7 +16,7 @@ import msgspec
 
 from ledger import Entry, Instant, NodeId, Reject
 from meshd.reset_record import Reset
-from meshd.schema import Counted, Facts, K3sRecord, LinkState, PathKind, PortsRecord
+from meshd.schema import ChecksRecord, Counted, Facts, K3sRecord, LinkState, PathKind, PortsRecord
 from roles import ClusterPlan, Finding
 from roles.limits import Given
 from roles.repair_view import Deeds, Sight
@@ -95,8 +95,8 @@ class FactsObserved:
 class OwnStatement:
     """What else this node says about itself, as the whole register `node/<id>/<name>`."""
 
-    name: Literal["ports", "excludes", "leaves", "secured", "unreachable"]
-    record: PortsRecord | Counted | tuple[NodeId, ...] | bool
+    name: Literal["ports", "checks", "excludes", "leaves", "secured", "unreachable"]
+    record: PortsRecord | ChecksRecord | Counted | tuple[NodeId, ...] | bool
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

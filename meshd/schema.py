@@ -133,6 +133,11 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     build: Text | msgspec.UnsetType = msgspec.UNSET  # Tells packages of one `software` apart.
 
     @property
+    def release(self) -> str:
+        """The version and build of meshd."""
+        return f"{self.software} {self.build or ''}".strip()[:TEXT_MAX]
+
+    @property
     def bounds(self) -> Bounds:
         return Bounds(
             bound=self.bound,
@@ -269,6 +274,25 @@ class PortsRecord(msgspec.Struct, frozen=True, kw_only=True):
     listens: _Listens = ()  # Of those in `meshd.firewall.OPENINGS`: `tcp/6443`.
     closed: Annotated[tuple[ClosedPort, ...], msgspec.Meta(max_length=CLOSED_MAX)] = ()
     firewall: Text = ""  # What runs here, as `meshd.firewall.opened_by` reads it; looked for late.
+    vxlan_answers: bool = False  # Another machine has answered through flannel's VXLAN.
+
+
+class ProbeRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one probe of the cluster, after its grace period."""
+
+    state: Text  # ok, pending, failing or unknown; a later version may have more.
+    detail: Text = ""  # The observation, in the words of its source.
+
+
+class ChecksRecord(msgspec.Struct, frozen=True, kw_only=True):
+    """`node/<id>/checks`: a server's probes of what applications need. None: not probed."""
+
+    software: Text = ""  # `Facts.release` of its writer: an older meshd leaves the record behind.
+    dns: ProbeRecord | None = None
+    ingress: ProbeRecord | None = None
+    scheduler: ProbeRecord | None = None
+    kube_vip: ProbeRecord | None = None  # On this server.
+    single_replicas: Annotated[tuple[Text, ...], msgspec.Meta(max_length=16)] = ()
 
 
 _Way = Annotated[Way, msgspec.Meta(max_length=RELAYS_MAX)]
