@@ -15,6 +15,7 @@ import msgspec
 from ledger import NodeId
 from meshd.headline import NAMED_MAX
 from meshd.node import Node, at_site, heirs_of, ranked_spares, ready_spares, site_name, sites_of
+from meshd.node.checks import without_kube_vip, worst_problem
 from meshd.schema import K3sShown, LinkState
 from meshd.status import API_VERSION, Role, Status
 from meshd.times import length
@@ -162,7 +163,7 @@ def _formed(
         formed=True,
         sites=sites,
         works=works,
-        answer=missing or _answer(len(members), len(healthy), bears, unsure),
+        answer=missing or _answer(status, len(members), len(healthy), bears, unsure),
         servers=len(members),
         healthy=len(healthy),
         bears=max(bears, 0) if works else 0,
@@ -241,7 +242,7 @@ def _members(node: Node, plan: ClusterPlan) -> list[NodeId]:
     return [seat.node for seat in plan.seats if not voters or seat.node_name in voters]
 
 
-def _answer(servers: int, healthy: int, bears: int, unseen: Sequence[str]) -> str:
+def _answer(status: Status, servers: int, healthy: int, bears: int, unseen: Sequence[str]) -> str:
     """`unseen` are the servers whose meshd is stopped: their k3s may well run."""
     needed, are = servers // 2 + 1, "is" if healthy == 1 else "are"
     doubt = f"; k3s on {' and '.join(unseen)} is not seen" if unseen else ""
@@ -251,7 +252,10 @@ def _answer(servers: int, healthy: int, bears: int, unseen: Sequence[str]) -> st
         count = f"{healthy} of {servers} servers {are} {left}"
         return f"the cluster {stops}: {count}, and {needed} are needed{doubt}"
     more = f"can lose {bears} more server{'s' * (bears > 1)}" if bears else "cannot lose a server"
-    return f"the cluster works, with {healthy} of {servers} servers; it {more}{doubt}"
+    works = f"works, with {healthy} of {servers} servers; it {more}{doubt}"
+    if (problem := worst_problem(status.checks)) is not None:
+        return f"the control plane {works}; {problem.message}"
+    return f"the cluster {works}"
 
 
 def _losses(
@@ -266,9 +270,13 @@ def _losses(
     """Yield what goes with the lost machines, and which machines take it over."""
     lost = {one.name: one for one in status.nodes if one.id in supposed.lose}
     seats = [one.id for one in lost.values() if one.role == "control-plane"]
-    vip, left = status.vip, " or ".join(map(node.directory.name, healthy))
+    unable = {one.node for one, _ in without_kube_vip(node.directory, healthy)}
+    vip = status.vip
+    left = " or ".join(node.directory.name(one) for one in healthy if one not in unable)
     if vip.holder in lost:
         what = f"moves from {vip.holder} to {left}" if works else "answers nowhere"
+        if works and unable and not left:
+            what = "answers nowhere: kube-vip stands by on no other server"
         yield ForecastLine(subject="address", text=f"{vip.address} {what}")
     is_counted = status.repair is not None and status.repair.then is not None
     if seats and works and is_counted and all(one.state == "failed" for one in lost.values()):

@@ -6,11 +6,12 @@ alone is never sold as the truth.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 import msgspec
 
+from meshd.node.checks import APPLICATION_CODES, ClusterCheck, worst_problem
 from meshd.node.health import LOCKED_OUT
 from meshd.status import Headline, PeerStatus, Status
 from meshd.times import countdown
@@ -189,29 +190,47 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
     can = f"can lose {_count(spare, 'more server' if len(serving) < seats else 'server')}"
     room = can if spare else "cannot lose another server"
     if wrong:
+        first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
+        it_works = _what_works(status, first)
         unseen = f" k3s on {_names(stopped)} is not seen" if stopped else ""
         if any(one in servers for one in stopped):
             then = room if 2 * len(serving) > seats else "stalls"
-            works = f"The cluster works.{unseen}; without it, the cluster {then}."
+            works = f"{it_works}.{unseen}; without it, the cluster {then}."
         else:
-            works = f"The cluster works, with {len(serving)} of {seats} servers. It {room}."
+            works = f"{it_works}, with {len(serving)} of {seats} servers. It {room}."
             works += f"{unseen}." if unseen else ""
             works += _promise(status, [one for one in lost if one in servers]) if lost else ""
             if lost and status.vip.answers is False:
                 works += " The virtual address does not answer just now."
         if not (lost or stopped):
             works += "".join(f" {text}" for text in _further_restarts(status))
-        first = min(wrong, key=lambda one: one.tone != "bad")  # Of the worst.
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
     if wanted and here < wanted:
         title = f"There {'is' if here == 1 else 'are'} {here} of {wanted} servers."
         return _wait(title, f"The cluster works. It {room}.")
+    if (standby := status.checks.get("vip_standby")) is not None and standby.state == "failing":
+        risk = "The cluster works, but the virtual address cannot move to another server."
+        return _wait(_title(standby), risk)
     room = f"can lose {_count(spare, 'server')}" if spare else "cannot lose a server"
     if seats == 1:
         room = "has one server, and stalls without it"
     more = "".join(f" {text}" for text in _besides(status, nodes, replaced))
     return Headline(tone="well", title="The cluster runs.", detail=f"It {room}.{more}")
+
+
+def _what_works(status: Status, first: Headline) -> str:
+    """Return the start of the second line. It vouches for the cluster only if applications work."""
+    problem = worst_problem(status.checks)
+    if problem is None:
+        return "The cluster works"
+    said = "" if first.title == _title(problem) else f"{_title(problem)} "
+    return f"{said}The control plane works"
+
+
+def _title(check: ClusterCheck) -> str:
+    is_name = check.message.startswith("kube-vip")
+    return f"{check.message}." if is_name else _sentence(check.message)
 
 
 def _promise(status: Status, lost: Sequence[PeerStatus]) -> str:
@@ -249,8 +268,12 @@ def _wrong(
         is_replaced = has_spare and 2 * len(_serving(status)) > seats
         say = _bad if any(one in servers for one in lost) and not is_replaced else _wait
         yield say(_off(status, lost), "")
-    if (error := _first_error(status)) is not None:
+    problem = worst_problem(status.checks)
+    is_failing = problem is not None and problem.state == "failing"
+    if (error := _first_error(status, but=APPLICATION_CODES if is_failing else ())) is not None:
         yield _bad(error, "")
+    if problem is not None and is_failing:
+        yield _bad(_title(problem), "")
     unheard = [one for one in heard if one.state == "suspect" and (not one.path or one in servers)]
     if unheard:
         is_new = all(one.since_before for one in unheard)
@@ -262,6 +285,8 @@ def _wrong(
         yield say(_late(status, late), "")
     if stopped:
         yield _wait(f"meshd is stopped on {_names(stopped)}.", "")
+    if problem is not None and not is_failing:
+        yield _wait(_title(problem), "")
 
 
 def _late(status: Status, late: Sequence[PeerStatus]) -> str:
@@ -430,9 +455,10 @@ def _listed(names: Sequence[str], last: str = "and") -> str:
     return f" {last} ".join([", ".join(names[:-1]), names[-1]] if names[1:] else names)
 
 
-def _first_error(status: Status) -> str | None:
+def _first_error(status: Status, *, but: Collection[str] = ()) -> str | None:
     """Return the first error as a sentence; errors stand before warnings."""
-    text = next((one.text for one in status.health if one.severity == "error"), None)
+    errors = (one for one in status.health if one.severity == "error" and one.code not in but)
+    text = next((one.text for one in errors), None)
     return None if text is None else _sentence(text)
 
 

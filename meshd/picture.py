@@ -70,6 +70,7 @@ def build_picture(node: Node, now: Moment) -> Json:
         },
         "sites": _sites_of_servers(status, short) or None,
         "links": _links(node.directory, here, short),
+        "checks": msgspec.to_builtins(status.checks) or None,
         "health": _health(status.health, short),
     }
     return _known(picture)

@@ -145,6 +145,13 @@ class Trouble(msgspec.Struct, frozen=True, kw_only=True):
     message: Text
 
 
+class Check(msgspec.Struct, frozen=True, kw_only=True):
+    """The state of one thing that applications need, such as cluster DNS."""
+
+    state: Text
+    message: Text
+
+
 _FEW = msgspec.Meta(max_length=MACHINES_MAX)
 
 
@@ -160,6 +167,7 @@ class Picture(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     links: Annotated[dict[Text, Link], _FEW] = {}
     vip: Vip = Vip()
     health: Annotated[dict[Text, Trouble], _FEW] = {}
+    checks: Annotated[dict[Id, Check], _FEW] = {}
 
 
 class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -33,9 +33,11 @@ from meshd.node import (
     was_taken_out,
     way_taken,
 )
+from meshd.node.checks import ClusterCheck, cluster_checks, single_replicas
 from meshd.node.directory import Directory
 from meshd.schema import (
     CLOCK_MIN_MS,
+    ChecksRecord,
     Facts,
     K3sRecord,
     K3sShown,
@@ -108,6 +110,7 @@ class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
     restarts: tuple[str, ...] = ()  # Machines whose k3s is to be restarted, in the likely order.
     restarts_why: str | None = None  # Of the first one.
     rolls_back: str | None = None  # The server that takes the cluster back to a snapshot now.
+    single_replicas: tuple[str, ...] = ()  # CoreDNS or Traefik, with one pod for several Nodes.
 
 
 class VipStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -226,6 +229,7 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     headline: Headline | None = None
     repair: RepairStatus | None = None  # None if no server can care for the others.
     reports: ReportStatus | None = None  # None without p2p.meshd.report_to.
+    checks: dict[str, ClusterCheck] = {}  # What applications need; without what is not probed.
 
 
 def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
@@ -288,6 +292,7 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
         health=tuple(structs.replace(one, fix=remedy(one)) for one in node.health),
         at_ms=now.wall_ms,
         repair=_as_of_now(repair_of(node), node, now),
+        checks=cluster_checks(node.directory, servers_of(node) if node.standing.formed else ()),
     )
 
 
@@ -487,6 +492,7 @@ def _cluster(
         restarts=tuple(one.name for one in restarts),
         restarts_why=str(reason) if reason else None,
         rolls_back=_rolls_back(node.directory, servers_of(node), epoch=node.standing.epoch),
+        single_replicas=single_replicas(node.directory, servers_of(node)),
     )
 
 
@@ -507,6 +513,7 @@ _RECORDS = {
     "k3s": K3sRecord,
     "links": tuple[LinkRecord, ...],
     "ports": PortsRecord,
+    "checks": ChecksRecord,
     "care": Outlook,
     "leaves": bool,
 }

@@ -117,12 +117,29 @@ def _summary(content: Json, *, wide: bool) -> str:
         waits = f"waiting for {repair.get('waiting_for')}"
         lines.append(("servers", cell(repair.get("doing") or waits)))
     lines.append(("vip", _vip(content["vip"], is_old=node["phase"] == "starting")))
+    lines += [("" if at else "checks", line) for at, line in enumerate(_checks(content))]
     if content.get("reports"):
         lines.append(("reports", cell(_reports(content))))
     ledger = content["ledger"]
     rejected = f", {ledger['rejected']} from others refused" if ledger["rejected"] else ""
     lines.append(("ledger", f"{ledger['entries']} entries{rejected}"))
     return "\n".join(f"{name:<9}{text}" for name, text in lines)
+
+
+_CHECK_NAMES = {"dns": "DNS", "ingress": "Ingress", "vip_standby": "VIP standby"}
+
+
+def _checks(content: Json) -> list[str]:
+    """Return one line for all checks that pass, and one for each of the others."""
+    passed, others = [], []
+    for key, check in content.get("checks", {}).items():  # A daemon of before an upgrade has none.
+        if check["state"] == "ok":
+            passed.append(_CHECK_NAMES.get(key, key.replace("_", " ")))
+        else:  # The findings below have the detail of a failure.
+            detail = check["detail"] if check["state"] != "failing" else ""
+            others.append(": ".join(filter(None, (check["state"], check["message"], detail))))
+    lines = [f"ok: {', '.join(passed)}", *others] if passed else others
+    return [cell(line) for line in lines]
 
 
 def is_gone(node: Json) -> bool:

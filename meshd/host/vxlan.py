@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import socket
 import struct
+from collections.abc import Collection
 
 import msgspec
 import trio
@@ -18,6 +19,7 @@ from meshd.schema import Answer
 
 DEVICE = "flannel.1"  # Of IPv4; IPv6's has other names and is not tried.
 KUBELET_PORT = 10250
+PING_S = 1.0
 
 _ECHO = struct.pack("!BBHHH", 8, 0, 0xF7FF, 0, 0)  # Type, code, checksum, id, number (RFC 792).
 
@@ -33,24 +35,78 @@ async def cross(address: str) -> Answer | None:
 
     None if something does, or if flannel does not know that machine.
     """
-    inner = await _inner_address(address)
-    if inner is None:
+    return await VxlanProbe().cross(address)
+
+
+class VxlanProbe:
+    """Repeated probes. One of a machine that answers pings starts no process and logs nothing.
+
+    Attributes:
+        answered: the machines, by address, whose last probe was answered.
+        pingable: the address of flannel's device on those that answered a ping.
+    """
+
+    def __init__(self) -> None:
+        self.answered: set[str] = set()
+        self.pingable: dict[str, str] = {}
+
+    async def cross(self, address: str) -> Answer | None:
+        """Probe one machine, with the result of the function `cross`."""
+        if address in self.pingable and await _answers_ping(self.pingable[address]):
+            return None
+        self.pingable.pop(address, None)
+        inner = await _inner_address(address)
+        if inner is not None and await _answers_ping(inner):
+            self.pingable[address] = inner
+        elif inner is None or not await _answers(inner, KNOCK_S + 1.0):
+            self.answered.discard(address)
+            return None if inner is None else "silence"
+        self.answered.add(address)
         return None
+
+
+async def probe_all(addresses: Collection[str], *, within_s: float) -> dict[str, bool]:
+    """Return for each of these machines that flannel knows whether it answers."""
+    found: dict[str, bool] = {}
+
+    async def probe(address: str, inner: str) -> None:
+        found[address] = await _answers(inner, within_s)
+
+    async with trio.open_nursery() as nursery:
+        for address, inner in (await _inner_addresses()).items():
+            if address in addresses:
+                nursery.start_soon(probe, address, inner)
+    return found
+
+
+async def _answers(inner: str, within_s: float) -> bool:
     passed = trio.Event()
-    with trio.move_on_after(KNOCK_S + 1.0):
+    with trio.move_on_after(within_s):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(_knock, inner, passed)
             nursery.start_soon(_echo, inner, passed)
             await passed.wait()
             nursery.cancel_scope.cancel()
-    return None if passed.is_set() else "silence"
+    return passed.is_set()
+
+
+async def _answers_ping(inner: str) -> bool:
+    passed = trio.Event()
+    with trio.move_on_after(PING_S):
+        await _echo(inner, passed)
+    return passed.is_set()
 
 
 async def _inner_address(address: str) -> str | None:
     """Return the address of flannel's device on another machine."""
-    cards = {hop.mac for hop in await _read("bridge", "fdb") if hop.dst == address}
-    found = [hop.dst for hop in await _read("ip", "neigh") if hop.lladdr in cards and hop.lladdr]
-    return found[0] if found else None
+    return (await _inner_addresses()).get(address)
+
+
+async def _inner_addresses() -> dict[str, str]:
+    """Return the addresses of flannel's devices, by the addresses of their machines."""
+    machines = {hop.mac: hop.dst for hop in await _read("bridge", "fdb") if hop.mac}
+    neighbours = await _read("ip", "neigh") if machines else ()
+    return {machines[hop.lladdr]: hop.dst for hop in neighbours if hop.lladdr in machines}
 
 
 async def _read(program: str, what: str) -> tuple[_Hop, ...]:

@@ -1,7 +1,7 @@
 """What this node knows of every node: its link to it, and the records that node published.
 
-Invariant: only what a node itself signed is in `facts`, `k3s`, `ports`, `outlook`, `leaves`,
-`secured`, `unreachable`, `excludes` and `neighbours`; only what this node saw itself in
+Invariant: only what a node itself signed is in `facts`, `k3s`, `ports`, `checks`, `outlook`,
+`leaves`, `secured`, `unreachable`, `excludes` and `neighbours`; only what this node saw itself in
 `connected`, `link`, `path`, `rtt_ms` and `clock_epoch_ms`.
 """
 
@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from ledger import Instant, Moment, NodeId
 from meshd.schema import (
+    ChecksRecord,
     Counted,
     Facts,
     K3sRecord,
@@ -52,6 +53,7 @@ _ASIDE = frozenset(
     {
         "_changes",
         "_candidate",
+        "checks",
         "since",
         "was_away",
         "was_alive",
@@ -74,6 +76,7 @@ class Known:
     k3s: K3sRecord | None = None
     neighbours: tuple[LinkRecord, ...] = ()
     ports: PortsRecord = NO_PORTS
+    checks: ChecksRecord | None = None
     outlook: Outlook | None = None  # If it cares for the seats, or did.
     is_outside: bool = False  # It neither stays, by the roll, nor has the newest token yet.
     unreachable: tuple[NodeId, ...] = ()  # Silent machines that answer none of its probes.

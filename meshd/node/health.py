@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from typing import Literal
 
 from ledger import Instant, NodeId
+from meshd.node.checks import check_findings
 from meshd.node.directory import Directory, Known
 from meshd.node.former_selves import node_name_of, removal_of, successor_of
 from meshd.node.history import WATCHED_S, Contradiction
@@ -102,6 +103,7 @@ def health_items(
     yield from [*_lost_databases(directory, servers)] or _broken_servers(directory, servers)
     yield from _doubled_address(directory, state, vip)
     yield from closed_items(directory)
+    yield from check_findings(directory, servers)
     uncounted = {} if state.formed else state.excluded
     for node, reason in uncounted.items():
         if node not in directory[directory.me].excludes:  # An operator wanted that.

@@ -24,6 +24,7 @@ from meshd.node.ways import connected, disconnected, joined, observed
 from meshd.schema import (
     ADMIN_DIGEST_BYTES,
     ADMIN_KUBECONFIG,
+    ChecksRecord,
     Counted,
     Excludes,
     Facts,
@@ -41,6 +42,7 @@ from roles.seats import BadRecord, SignedChange, SignedReset, read_seats
 _FACTS = msgspec.msgpack.Decoder(Facts)
 _K3S = msgspec.msgpack.Decoder(K3sRecord)
 _PORTS = msgspec.msgpack.Decoder(PortsRecord)
+_CHECKS = msgspec.msgpack.Decoder(ChecksRecord)
 _LINKS = msgspec.msgpack.Decoder(tuple[LinkRecord, ...])
 _OUTLOOK = msgspec.msgpack.Decoder(Outlook)
 _LEAVES = msgspec.msgpack.Decoder(bool)
@@ -233,6 +235,8 @@ class EntriesRead:
                 self.directory[author].k3s = sound(_K3S.decode(value))
             case "ports":
                 self.directory[author].ports = sound(_PORTS.decode(value))
+            case "checks":
+                self.directory[author].checks = sound(_CHECKS.decode(value))
             case "links":
                 links = self.directory[author].neighbours = sound(_LINKS.decode(value))
                 self.directory.lans_exist |= True in {link.lan for link in links}

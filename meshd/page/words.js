@@ -73,6 +73,7 @@ export function overview({ picture, story, moment, go, suppose, proofs, stopped,
         h("p", {}, sentence(item.message)),
         item.fix && h("p", { class: "fix" }, withCommands(sentence(item.fix))),
         h("small", {}, item.code)))),
+    checks(picture),
     runs,
     picture.endpoint && h("section", { key: "endpoint" }, h("h2", {}, "Kubernetes"),
       h("p", {}, "For kubectl, type this on a server:"), command("meshd kubeconfig --merge"),
@@ -87,6 +88,16 @@ export function overview({ picture, story, moment, go, suppose, proofs, stopped,
               `signed by ${event.decision.signers.map((id) => names.get(id) ?? id.slice(-8)).join(", ")}`))))))
         : h("p", { class: "soft" }, "Nothing was recorded before that.")),
   ];
+}
+
+const CHECK_TONES = { failing: "bad", pending: "wait" };
+
+/** List what applications need, as the servers probe it. "To fix" has the detail of a failure. */
+function checks(picture) {
+  const all = Object.entries(picture.checks ?? {}).sort(([one], [other]) => byName.compare(one, other));
+  return all.length > 0 && h("section", { key: "checks" }, h("h2", {}, "Checks"),
+    h("ul", { class: "runs" }, all.map(([key, { state, message, detail }]) =>
+      h("li", { key, class: CHECK_TONES[state], title: detail }, h("span", {}, message), h("small", {}, state)))));
 }
 
 /** Put many machines that came one after the other into one line. */

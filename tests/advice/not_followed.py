@@ -21,6 +21,7 @@ ELSEWHERE = {
     "tests/lab/test_vip.py": "MESH-6033",
     "tests/roles/test_lookalikes.py": "MESH-4004",
     "tests/mesh/test_limits.py": "MESH-3355",
+    "tests/monitor/test_probes.py": "MESH-5050 MESH-5052",
     "tests/shell/test_names.py": "MESH-3345",
     "tests/shell/test_tokens.py": "MESH-1076 MESH-4056",
 }

@@ -70,7 +70,9 @@ FORMED: Json = {
         "restarts": [],
         "restarts_why": None,
         "rolls_back": None,
+        "single_replicas": [],
     },
+    "checks": {},
     "vip": {"address": "10.0.0.50", "holder": "n1", "answers": True, "problem": None},
     "nodes": [
         {
@@ -162,6 +164,7 @@ WAITING: Json = {
         "restarts": [],
         "restarts_why": None,
         "rolls_back": None,
+        "single_replicas": [],
     },
     "vip": {"address": None, "holder": None, "answers": None, "problem": None},
     "ledger": {**FORMED["ledger"], "synchronised_with": []},

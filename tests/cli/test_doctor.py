@@ -58,6 +58,15 @@ class Bench:
             self.sees(checks, name, answer)
         self.sees(sockets, "taken_ports", ())
         self.hears("silence")
+        self.crosses({})
+
+    def crosses(self, answers: dict[str, bool]) -> None:
+        """Have these machines answer through the VXLAN, or not."""
+
+        async def probe_all(*_: object, **__: object) -> dict[str, bool]:
+            return answers
+
+        self.patch.setattr(looks, "probe_all", probe_all)
 
     def sees(self, module: object, name: str, answer: object) -> None:
         """Have a look at the machine end with this answer."""
@@ -354,3 +363,29 @@ def test_a_virtual_address_that_does_not_answer_yet_is_not_ok(
     daemon.status = {**status, "vip": vip}
     (row,) = (one for one in examined(meshd)["checks"] if one["check"] == "virtual address")
     assert (row["status"], row["seen"]) == (word, "10.0.0.50 does not answer")
+
+
+@pytest.mark.parametrize(("answers", "row"), [(True, ("OK", None)), (False, ("FAIL", "MESH-3322"))])
+def test_the_vxlan_is_probed_whatever_the_daemon_saw_last(
+    meshd: Meshd, bench: Bench, daemon: FakeDaemon, *, answers: bool, row: tuple[str, str | None]
+) -> None:
+    bench.patch.setattr("os.geteuid", lambda: 0)
+    bench.crosses({"10.0.0.12": answers})
+    daemon.status = {**FORMED, "checks": {"pod_network": {"state": "ok", "message": "m"}}}
+    (found,) = (one for one in examined(meshd)["checks"] if one["check"] == "pod network")
+    assert (found["status"], found["code"]) == row
+
+
+@pytest.mark.usefixtures("bench")
+def test_what_applications_need_is_ok_only_if_it_was_probed(
+    meshd: Meshd, daemon: FakeDaemon
+) -> None:
+    states = {"dns": "pending", "scheduler": "ok", "ingress": "ok"}
+    daemon.status = {
+        **FORMED,
+        "checks": {name: {"state": state, "message": "m"} for name, state in states.items()},
+        "cluster": {**FORMED["cluster"], "single_replicas": ["Traefik"]},
+    }
+    assert [(one["status"], one["code"]) for one in examined(meshd)["checks"][-4:]] == [
+        ("SKIP", None), ("OK", None), ("WARN", None), ("WARN", "MESH-5054"),
+    ]  # fmt: skip

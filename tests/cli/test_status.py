@@ -401,3 +401,16 @@ def test_a_node_stays_counted_while_meshd_starts_there(meshd: Meshd, daemon: Fak
     back = {**FORMED["nodes"][0], "k3s": "waiting", "k3s_unseen": True}
     daemon.status = {**daemon.status, "nodes": [back, *daemon.status["nodes"][1:]]}
     assert line_of(meshd, "cluster").split(", ")[1] == before
+
+
+def test_a_check_that_does_not_pass_has_a_line_of_its_own(meshd: Meshd, daemon: FakeDaemon) -> None:
+    daemon.status = {
+        **FORMED,
+        "checks": {
+            "pod_network": {"state": "ok", "message": "m", "detail": ""},
+            "scheduler": {"state": "ok", "message": "m", "detail": ""},
+            "dns": {"state": "pending", "message": "no answer", "detail": "ErrImagePull"},
+        },
+    }
+    shown = "checks   ok: pod network, scheduler\n         pending: no answer: ErrImagePull\n"
+    assert shown in meshd("status").out

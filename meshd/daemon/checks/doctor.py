@@ -30,12 +30,13 @@ from meshd.daemon.checks.machine import MachineChecks
 from meshd.daemon.checks.order import CHECKS, CheckResult, CheckStatus, arrange
 from meshd.daemon.checks.token_expiry import refuse_expired_token
 from meshd.errors import MeshdError
-from meshd.firewall import API_PORT
+from meshd.firewall import API_PORT, listed
 from meshd.host.clock import read_moment
 from meshd.host.files import time_write
 from meshd.host.interfaces import is_near, read_interfaces
 from meshd.host.machine import read_node_addresses
 from meshd.host.tcp_probe import knock
+from meshd.host.vxlan import probe_all
 from meshd.identity import load_identity
 from meshd.k3s import cgroups
 from meshd.k3s.another import running_k3s
@@ -47,6 +48,7 @@ from meshd.k3s.preparation import find_binary
 from meshd.k3s.state import frozen_address, in_formed_cluster
 from meshd.mesh.mainline import SILENCE, first_nodes, is_answering
 from meshd.mesh.sockets import refuse_taken
+from meshd.node.checks import ClusterCheck, single_replica_findings
 from meshd.node.clocks import unset_clock
 from meshd.storage.opening import refused
 from meshd.times import span
@@ -58,6 +60,15 @@ LOOK_S = 2.0
 NO_ROOT = "only root may see it: run it with sudo"
 NO_SETTINGS = "the configuration has to be right first"
 NO_DAEMON = "only the daemon knows it"
+NOT_PROBED = "it is not probed: it is off, is not k3s' own, or no server reports on it"
+
+_APPLICATION_CHECKS = {
+    "pod_network": "pod network",
+    "scheduler": "scheduler",
+    "dns": "cluster DNS",
+    "ingress": "Ingress",
+}
+"""Doctor's names for the `checks` of status."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -153,6 +164,7 @@ async def examine_machine(
         nursery.start_soon(_look_up_names, settings, notes)
         if answer.status is not None:
             _hear(answer.status, notes)
+            nursery.start_soon(_check_applications, answer.status, notes)
         else:
             notes.items.extend(unset_clock(wall_ms))
             nursery.start_soon(_look_alone, machine, assumed, answer, notes)
@@ -228,10 +240,45 @@ def _hear(status: Mapping[str, Any], notes: Notes) -> None:
         notes.say("virtual address", "WARN" if formed else "SKIP", seen, fix)
     else:
         holder = f", held by {vip['holder']}" if vip["holder"] else ""
-        notes.say("virtual address", "OK", f"{vip['address']}{holder}")
+        standby = status.get("checks", {}).get("vip_standby")
+        more = f"; {standby['message']}" if standby else ""
+        notes.say("virtual address", "OK", f"{vip['address']}{holder}{more}")
     if formed and endpoint:
         notes.say("API", "OK", f"{endpoint} answers")
     notes.say("API", "SKIP", "the cluster has not formed")
+
+
+async def _check_applications(status: Mapping[str, Any], notes: Notes) -> None:
+    """Probe the VXLAN now, and take the other checks from the daemon."""
+    await _probe_vxlan(status, notes)
+    checks = msgspec.convert(status.get("checks", {}), dict[str, ClusterCheck])
+    is_formed = status["genesis"]["phase"] == "formed"
+    for key, name in _APPLICATION_CHECKS.items():
+        if (check := checks.get(key)) is None:
+            notes.say(name, "SKIP", NOT_PROBED if is_formed else "the cluster has not formed")
+        elif check.state == "pending":
+            notes.say(name, "WARN", check.text, "wait: it becomes a failure if it lasts")
+        else:
+            notes.say(name, "OK" if check.state == "ok" else "SKIP", check.text)
+    notes.items.extend(single_replica_findings(status["cluster"].get("single_replicas", ())))
+
+
+async def _probe_vxlan(status: Mapping[str, Any], notes: Notes) -> None:
+    """Send a packet through the VXLAN to each machine whose k3s is ready."""
+    ready = [one for one in status["nodes"] if (one["state"], one["k3s"]) == ("alive", "ready")]
+    names = {one["node_ip"]: one["name"] for one in ready if one["path"] != "self"}
+    if len(names) == len(ready):  # k3s is not ready here.
+        return
+    answers = await probe_all(names.keys() - {None}, within_s=LOOK_S)
+    silent = [names[address] for address, has_answered in answers.items() if not has_answered]
+    if silent and os.geteuid() != 0:  # Without a ping, a closed kubelet port looks the same.
+        notes.say("pod network", "SKIP", NO_ROOT)
+    elif silent and all(one.code != "MESH-3322" for one in notes.items):
+        text = f"nothing comes back from {listed(silent)} through flannel's VXLAN"
+        notes.items.append(Finding(code="MESH-3322", text=text))
+    elif answers:
+        count = f"{len(answers)} of {len(names)} other machines"
+        notes.say("pod network", "OK", f"{count} answered through flannel's VXLAN just now")
 
 
 async def _look_alone(

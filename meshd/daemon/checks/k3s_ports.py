@@ -21,8 +21,9 @@ from meshd.events import OwnStatement
 from meshd.firewall import MESH_PORT, OPENINGS, VXLAN_PORT
 from meshd.host.firewall import find_firewall
 from meshd.host.ports import open_ports, talks_to
+from meshd.host.speed import stretch
 from meshd.host.tcp_probe import knock
-from meshd.host.vxlan import cross
+from meshd.host.vxlan import VxlanProbe
 from meshd.node import Node, Probe, closed_ports, probes
 from meshd.schema import CLOSED_MAX, Answer, ClosedPort, PortsRecord
 
@@ -31,6 +32,11 @@ CALM_LOOK_S = 60.0
 AGAIN_S = 60.0  # After a port answered, while this node waits for something.
 CALM_AGAIN_S = 900.0
 """A server logs each try as a failed TLS handshake, so there are few: guesses, like the others."""
+
+PING_AGAIN_S = 30.0
+"""For a VXLAN that answers pings: they cost next to nothing, and nobody logs them."""
+
+UNKNOWN_AGAIN_S = 120.0
 
 CERTAIN_AFTER_S: dict[Answer, float] = {"prohibited": 0.0, "silence": 15.0, "refused": 40.0}
 """A k3s that was restarted refuses, too, until it listens again and its machine has said so."""
@@ -94,6 +100,7 @@ class Trials:
 async def watch_ports(driver: Driver[Node], events: EventSink) -> None:
     """Look, try and publish until cancelled."""
     trials, passing, firewall = Trials(), ForwardingCheck(), ""
+    vxlan = VxlanProbe()
     seen: object = None  # What k3s said of itself at the last look.
     looked_at = firewall_at = float("-inf")
     while True:
@@ -105,32 +112,43 @@ async def watch_ports(driver: Driver[Node], events: EventSink) -> None:
             await driver.situation.report("passing", items, events)
         shut = any(one.of.node == node.me for one in closed_ports(node.directory, whose=node.me))
         calm = node.phase == "steady" and not (shut or trials.troubled)
-        if node.standing.plan is None or (
-            calm and node.observed is seen and now - looked_at < CALM_LOOK_S
-        ):
+        is_unchanged = calm and node.observed is seen and now - looked_at < CALM_LOOK_S
+        if is_unchanged and any(one.due <= now for one in trials.held.values()):
+            await _try_due(trials, node, vxlan, CALM_AGAIN_S)
+        if node.standing.plan is None or is_unchanged:
             await rest(LOOK_S)
             continue
         seen, looked_at = node.observed, now
         listens = open_ports()
-        async with trio.open_nursery() as nursery:
-            for probe in trials.due(probes(node.directory, node.standing.plan), now):
-                again_s = CALM_AGAIN_S if calm else AGAIN_S
-                nursery.start_soon(_try, trials, probe, _mesh_port(node, probe), again_s)
+        await _try_due(trials, node, vxlan, CALM_AGAIN_S if calm else AGAIN_S)
         if shut and now - firewall_at >= CALM_LOOK_S:
             firewall, firewall_at = await find_firewall(node.facts.node_ip), now
         record = PortsRecord(
             listens=tuple(o.key for o in OPENINGS if o.key in listens and o.port != MESH_PORT),
             closed=trials.closed,
             firewall=firewall,
+            vxlan_answers=any(probe.address in vxlan.answered for probe in trials.held),
         )
         if record != node.directory[node.me].ports:
             await events.send(OwnStatement("ports", record))
         await rest(LOOK_S)
 
 
-async def _try(trials: Trials, probe: Probe, mesh_port: int | None, again_s: float) -> None:
+async def _try_due(trials: Trials, node: Node, vxlan: VxlanProbe, again_s: float) -> None:
+    async with trio.open_nursery() as nursery:
+        for probe in trials.due(probes(node.directory, node.standing.plan), trio.current_time()):
+            nursery.start_soon(_try, trials, probe, vxlan, _mesh_port(node, probe), again_s)
+
+
+async def _try(
+    trials: Trials, probe: Probe, vxlan: VxlanProbe, mesh_port: int | None, again_s: float
+) -> None:
     if probe.opening.port == VXLAN_PORT:
-        refused = await cross(probe.address)
+        refused = await vxlan.cross(probe.address)
+        if probe.address in vxlan.pingable:
+            again_s = PING_AGAIN_S * stretch()
+        elif probe.address not in vxlan.answered:  # flannel may not know that machine yet.
+            again_s = min(again_s, UNKNOWN_AGAIN_S)
     else:
         answer = await knock(probe.address, probe.opening.port)
         refused = None if answer == "open" else answer

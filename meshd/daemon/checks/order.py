@@ -25,10 +25,14 @@ CHECKS = {
     "port 7946": "3001 3002 3103 3323 3324",
     "meshd": "7001 7011 7013",
     "other machines": "3 4",
-    "ports of k3s": "3110 3320 3321 3322 3327",
+    "ports of k3s": "3110 3320 3321",
     "k3s": "5 3312",
     "virtual address": "3114 4030 6",
     "API": "6032 7",
+    "pod network": "3322 3327",
+    "scheduler": "5051",
+    "cluster DNS": "5050 5053",
+    "Ingress": "5052 5054",
 }
 """Each check, and how the codes begin of what belongs to it: of several the longest counts."""
 

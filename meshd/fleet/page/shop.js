@@ -23,7 +23,7 @@ export function oneShop(shop, { now, chosen }) {
       ids.length > 0 && map({ picture, latest: picture, chosen: id, sought: "", placed: new Map(), now: picture.at_ms }),
       picture && days(shop.changes, now),
     ],
-    aside: [id && machine(picture.nodes[id]), troubles(shop), ways(shop), facts(shop, now), picture && happened(shop.changes, now)],
+    aside: [id && machine(picture.nodes[id]), troubles(shop), checks(shop), ways(shop), facts(shop, now), picture && happened(shop.changes, now)],
   };
 }
 
@@ -64,6 +64,11 @@ function troubles({ picture, fixes }) {
     h("article", { class: severity === "error" && "error" }, h("p", {}, `${capital(message)}.`),
       Object.hasOwn(fixes, code) && fixes[code] && h("p", { class: "fix" }, fixes[code].split("`").map((part, at) => (at % 2 ? h("code", {}, part) : part))),
       h("small", {}, code))));
+}
+
+function checks({ picture }) {
+  const all = Object.values(picture?.checks ?? {});
+  return all.length > 0 && h("section", { key: "checks" }, h("h2", {}, "Checks"), table(all.map(({ state, message }) => [state, message])));
 }
 
 /** Give commands to copy. Only the owner's list goes into them, nothing that a shop said. */

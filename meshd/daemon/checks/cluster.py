@@ -1,0 +1,70 @@
+"""Run a server's cluster probes, and publish their results as `node/<id>/checks`.
+
+Invariant: the record is written only when a result changes, so an idle cluster writes nothing.
+"""
+
+from __future__ import annotations
+
+import trio
+from msgspec import structs
+
+from meshd.config import Settings
+from meshd.contracts import EventSink
+from meshd.daemon.checks.k3s_ports import watch_ports
+from meshd.daemon.drive import Driver
+from meshd.daemon.rest import rest
+from meshd.events import OwnStatement
+from meshd.host.clock import read_moment
+from meshd.host.speed import stretch
+from meshd.k3s.cluster_api import ClusterApi
+from meshd.k3s.monitor.probes import ClusterProbes, before_first_probe
+from meshd.k3s.monitor.scope import scope_of
+from meshd.k3s.paths import K3sPaths
+from meshd.node import Node
+from meshd.schema import ChecksRecord
+
+PROBE_S = 5.0
+STARTING_S = 1.0
+"""A record must say `pending` before k3s is ready, or status would pass a DNS that is not there."""
+
+
+async def watch_cluster(settings: Settings, driver: Driver[Node], events: EventSink) -> None:
+    """Probe the ports of other machines and, on a server, the cluster; until cancelled."""
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch_ports, driver, events)
+        await _watch_components(settings, driver, events)
+
+
+async def _watch_components(settings: Settings, driver: Driver[Node], events: EventSink) -> None:
+    """Probe and publish until cancelled. The fake k3s has none of the components."""
+    paths = K3sPaths()
+    api = ClusterApi(paths)
+    probes: ClusterProbes | None = None
+    try:
+        while True:
+            node = driver.node
+            seen, plan = node.observed, node.standing.plan
+            is_server = node.seat in ("initialiser", "server")
+            if seen is None or plan is None or not is_server or "stand-in" in seen.version:
+                probes = None
+                await rest(PROBE_S)
+                continue
+            held = node.directory[node.me].checks
+            scope = scope_of(settings.k3s.args, paths, has_vip=plan.vip is not None)
+            if seen.state == "ready" and node.standing.formed:
+                if probes is None or probes.scope != scope:
+                    name, before = node.facts.node_name, held or ChecksRecord()
+                    probes = ClusterProbes(
+                        api, scope, node_name=name, held=before, stretch=stretch()
+                    )
+                now = read_moment()
+                record = await probes.probe(now.at, now.wall_ms / 1000, nodes=seen.nodes_ready or 0)
+            else:
+                probes, record = None, before_first_probe(scope)
+            record = structs.replace(record, software=node.facts.release)
+            if record != held:
+                await events.send(OwnStatement("checks", record))
+            await rest(PROBE_S if probes is not None or seen.state != "starting" else STARTING_S)
+    finally:
+        with trio.CancelScope(shield=True):
+            await api.close()
