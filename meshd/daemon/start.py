@@ -24,7 +24,7 @@ from meshd.api import open_sockets, serve_api
 from meshd.config import Settings, load_settings, secrets_of
 from meshd.contracts import EventSink
 from meshd.daemon.checks.at_start import configured_items, volatile_item
-from meshd.daemon.checks.k3s_ports import watch_ports
+from meshd.daemon.checks.cluster import watch_cluster
 from meshd.daemon.checks.left_over_vip import LeftOver
 from meshd.daemon.checks.machine import MachineChecks, slow_disk_item
 from meshd.daemon.checks.mesh_ports import watch_meeting
@@ -269,7 +269,7 @@ async def _serve(
         }
         nursery.start_soon(overlay.run)
         nursery.start_soon(keep_names, settings, driver, events)
-        nursery.start_soon(watch_ports, driver, events)
+        nursery.start_soon(watch_cluster, settings, driver, events)
         nursery.start_soon(watch_own_clock, events)
         nursery.start_soon(watch_meeting, driver, mesh, events)
         nursery.start_soon(_watch_and_report, opened, looks, driver, events)
