@@ -14,6 +14,7 @@ import trio.testing
 from meshd.cli.explain import meanings
 from meshd.k3s.monitor import dns, probes
 from meshd.k3s.monitor.grace import FAILOVER_S, OK, START_S
+from meshd.k3s.monitor.reasons import reason_in_events
 from meshd.k3s.monitor.scope import Scope, scope_of
 from meshd.k3s.paths import K3sPaths
 from meshd.schema import ChecksRecord, sound
@@ -198,3 +199,10 @@ def test_what_the_user_disabled_or_replaced_is_not_probed(
         (paths.manifests / name).touch()
     expected: Scope = replace(EVERYTHING, **dict.fromkeys(left_out.split(), False))
     assert scope_of(arguments, paths, has_vip=True) == expected
+
+
+def test_a_pod_that_has_a_node_is_not_explained_by_why_it_had_none() -> None:
+    starting = system_pod("coredns", container={"state": {"waiting": {"reason": "Creating"}}})
+    assert (
+        reason_in_events(starting, [{"reason": "FailedScheduling", "message": "m"}]) == "Creating"
+    )

@@ -48,7 +48,7 @@ from meshd.k3s.preparation import find_binary
 from meshd.k3s.state import frozen_address, in_formed_cluster
 from meshd.mesh.mainline import SILENCE, first_nodes, is_answering
 from meshd.mesh.sockets import refuse_taken
-from meshd.node.checks import ClusterCheck, single_replica_findings
+from meshd.node.checks import VXLAN_FIX, ClusterCheck, single_replica_findings
 from meshd.node.clocks import unset_clock
 from meshd.storage.opening import refused
 from meshd.times import span
@@ -275,7 +275,7 @@ async def _probe_vxlan(status: Mapping[str, Any], notes: Notes) -> None:
         notes.say("pod network", "SKIP", NO_ROOT)
     elif silent and all(one.code != "MESH-3322" for one in notes.items):
         text = f"nothing comes back from {listed(silent)} through flannel's VXLAN"
-        notes.items.append(Finding(code="MESH-3322", text=text))
+        notes.items.append(Finding(code="MESH-3322", text=text, fix=VXLAN_FIX))
     elif answers:
         count = f"{len(answers)} of {len(names)} other machines"
         notes.say("pod network", "OK", f"{count} answered through flannel's VXLAN just now")

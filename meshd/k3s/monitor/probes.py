@@ -222,7 +222,7 @@ class ClusterProbes:
             self._ingress.fail("kube-system has no Deployment traefik", self._now)
 
     def _count_replicas(self, component: str, pods: list[Json], nodes: int) -> None:
-        if len(pods) == 1 and nodes > 1:
+        if len(pods) == 1 and nodes > 1 and self._any_ready(pods):
             self._single_since.setdefault(component, self._now)
         else:
             self._single_since.pop(component, None)

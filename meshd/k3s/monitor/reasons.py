@@ -58,13 +58,16 @@ def reason_in_status(pod: Json) -> str | None:
 
 
 def reason_in_events(pod: Json, warnings: Iterable[Json]) -> str:
-    """Return the newest of a pod's warnings, or else its phase."""
-    newest = max(warnings, key=lambda event: event.get("lastTimestamp") or "", default=None)
-    if newest is not None:
-        return _quote(newest)
+    """Return the newest of a pod's warnings, or else its state."""
     if not pod.get("spec", {}).get("nodeName"):
         return "Pending, on no Node"
-    return f"{pod.get('status', {}).get('phase', 'Pending')}, not Ready"
+    current = [event for event in warnings if event.get("reason") != "FailedScheduling"]
+    if current:
+        return _quote(max(current, key=lambda event: event.get("lastTimestamp") or ""))
+    status = pod.get("status", {})
+    waits = (one.get("state", {}).get("waiting", {}) for one in status.get("containerStatuses", ()))
+    reasons = (str(one["reason"]) for one in waits if one.get("reason"))
+    return next(reasons, f"{status.get('phase', 'Pending')}, not Ready")
 
 
 def _quote(said: Json) -> str:

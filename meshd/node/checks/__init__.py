@@ -1,6 +1,11 @@
 """Cluster checks: the state of what applications need, from the probes that machines publish."""
 
-from meshd.node.checks.findings import APPLICATION_CODES, check_findings, single_replica_findings
+from meshd.node.checks.findings import (
+    APPLICATION_CODES,
+    VXLAN_FIX,
+    check_findings,
+    single_replica_findings,
+)
 from meshd.node.checks.summary import (
     ClusterCheck,
     cluster_checks,
@@ -11,6 +16,7 @@ from meshd.node.checks.summary import (
 
 __all__ = [
     "APPLICATION_CODES",
+    "VXLAN_FIX",
     "ClusterCheck",
     "check_findings",
     "cluster_checks",

@@ -18,6 +18,8 @@ _SINGLE_REPLICA_CODES = {"CoreDNS": "MESH-5053", "Traefik": "MESH-5054"}
 APPLICATION_CODES = frozenset({"MESH-3322", *_CODES.values()})
 """The findings that repeat a failing check."""
 
+VXLAN_FIX = "check that UDP 8472 passes between those machines, in their firewalls and on the way"
+
 
 def check_findings(directory: Directory, servers: Collection[NodeId]) -> Iterator[Finding]:
     """Yield a finding for each failing check. `servers` is empty until the cluster has formed."""
@@ -40,7 +42,7 @@ def _pod_network(directory: Directory, text: str) -> Iterator[Finding]:
     """Report a failure between other machines. Those at its ends have a finding with a command."""
     ends = sorted({one.node for pair in vxlan_failures(directory) for one in pair})
     if directory.me not in ends:
-        yield Finding(code="MESH-3322", text=text, nodes=tuple(ends))
+        yield Finding(code="MESH-3322", text=text, fix=VXLAN_FIX, nodes=tuple(ends))
 
 
 def single_replica_findings(components: Collection[str]) -> Iterator[Finding]:
