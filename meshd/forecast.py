@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import Literal
 
 import msgspec
 
@@ -72,6 +73,22 @@ class SiteForecast(msgspec.Struct, frozen=True, kw_only=True):
     bears: int | None  # How many servers could be lost after this site; None: not even it.
 
 
+Recovery = Literal["replica", "failover", "eviction", "volume", "machine", "manual", "quorum"]
+"""The event that ends an outage; docs/reference/status.md explains each."""
+
+
+class WorkloadOutage(msgspec.Struct, frozen=True, kw_only=True):
+    """One workload with running pods on the lost machines."""
+
+    namespace: str
+    kind: str
+    name: str
+    pods_lost: int
+    pods_left: int  # Running elsewhere; with none the workload is down.
+    recovery: Recovery
+    seconds: int | None  # An estimate, until the last failed request; None: it needs a person.
+
+
 class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     """What would be; encoded with `msgspec.json`."""
 
@@ -86,6 +103,7 @@ class Forecast(msgspec.Struct, frozen=True, kw_only=True):
     changes: tuple[ForecastLine, ...]
     nodes: tuple[MachineForecast, ...]
     sites: tuple[SiteForecast, ...] = ()  # Empty if all machines are at one, or without a cluster.
+    outages: tuple[WorkloadOutage, ...] | None = None  # None: nothing is lost, or pods are unknown.
 
 
 def forecast(node: Node, status: Status, supposed: Supposed) -> Forecast:
@@ -285,7 +303,7 @@ def _losses(
         yield _succession(node, status, seats, spares, lose=supposed.lose)
     if any(one.k3s == "ready" for one in lost.values()):
         names = ", ".join(lost)
-        text = f"those on {names} restart elsewhere after a few minutes, without their local data"
+        text = f"those on {names} restart elsewhere, without their local data"
         stopped = "those on the other machines keep running, and none is restarted"
         yield ForecastLine(subject="pods", text=text if works else stopped)
     if not works:

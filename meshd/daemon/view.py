@@ -12,12 +12,14 @@ import trio
 
 from ledger import Moment, NodeId
 from meshd import __version__
+from meshd.config.values import Failover
 from meshd.daemon.drive import Driver
 from meshd.daemon.workloads import Workloads
 from meshd.explain import Given, Topic, explain, named
 from meshd.figures import read_figures
 from meshd.forecast import Supposed, forecast
 from meshd.headline import headline_of, spoken
+from meshd.k3s.monitor.outage import Loss, with_outages
 from meshd.k3s.paths import K3sPaths
 from meshd.metrics import Exposition, Snapshot, Tally
 from meshd.node import Node, sealed_key
@@ -43,9 +45,11 @@ class View:
         tally: Tally,
         read_given: Callable[[], Given],
         admin_kubeconfig: Path,
+        failover: Failover = Failover(),  # noqa: B008 - It is frozen.
     ) -> None:
         self.workloads = Workloads(K3sPaths(), read_moment)
         self._driver = driver
+        self._failover = failover
         self._store = store
         self._read_moment = read_moment
         self._tally = tally
@@ -74,7 +78,18 @@ class View:
         names = {one.id: one.name for one in status.nodes if one.replaced_by is None}
         lost = frozenset(named(names, wanted) for wanted in lose)
         supposed = Supposed(lose=lost, add=add, control_plane=control_plane)
-        return msgspec.json.encode(forecast(self._driver.node, status, supposed))
+        plan = forecast(self._driver.node, status, supposed)
+        if lost and plan.formed and (workloads := self.workloads.known) is not None:
+            gone = [one for one in status.nodes if one.id in lost]
+            loss = Loss(
+                node_names={one.node_name for one in gone if one.node_name is not None},
+                has_vip=status.vip.holder in [one.name for one in gone],
+                has_quorum=plan.works,
+                fails_over=self._failover.is_on,
+                evict_after_s=self._failover.evict_after_s,
+            )
+            plan = with_outages(plan, status, workloads, loss)
+        return msgspec.json.encode(plan)
 
     def picture_json(self) -> bytes:
         """Return the Picture object of the public contract, encoded."""

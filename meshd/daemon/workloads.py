@@ -79,6 +79,12 @@ class Workloads:
         """Return the same once Kubernetes has answered, or has failed to."""
         return await self.after(_READING)
 
+    @property
+    def known(self) -> Sequence[Workload] | None:
+        """The workloads while they are followed and known, else None."""
+        told = msgspec.json.decode(self._told, type=WorkloadList)
+        return told.workloads if told.state == "known" else None
+
     async def run(self, driver: Driver[Node]) -> None:
         """Read whenever somebody asks, until cancelled."""
         while True:

@@ -107,8 +107,21 @@ class _Container(KubeObject, frozen=True):
     last_state: _ContainerState = _ContainerState()
 
 
+class _Present(KubeObject, frozen=True):
+    """An object of which only the presence is read, such as the source of a volume."""
+
+
+class _Toleration(KubeObject, frozen=True, omit_defaults=True):
+    key: str = ""
+    effect: str = ""
+    toleration_seconds: int | None = None
+
+
 class _PodSpec(KubeObject, frozen=True):
     node_name: str = ""
+    volumes: tuple[dict[str, str | _Present | None], ...] = ()
+    resource_claims: tuple[_Present, ...] = ()
+    tolerations: tuple[_Toleration, ...] = ()
 
 
 class _PodStatus(KubeObject, frozen=True):
@@ -155,6 +168,11 @@ def owner_of(pod: Pod) -> tuple[str, str]:
 def stays_on_its_machine(pod: Pod) -> bool:
     """Whether it serves that machine, so that nobody misses it when the machine is off."""
     return any(one.kind in ("DaemonSet", "Node") for one in pod.metadata.owner_references)
+
+
+def has_claim(pod: Pod) -> bool:
+    """Return whether one of its volumes is a PersistentVolumeClaim."""
+    return any("persistentVolumeClaim" in one for one in pod.spec.volumes)
 
 
 def hindrance_of(pod: Pod, now_s: float) -> Hindrance | None:

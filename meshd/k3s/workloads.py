@@ -11,6 +11,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 
+from meshd.k3s.failover.pods import why_not_movable
 from meshd.k3s.pods import (
     AWAY,
     BRIEF_S,
@@ -20,6 +21,7 @@ from meshd.k3s.pods import (
     ObjectMeta,
     Pod,
     Tone,
+    has_claim,
     hindrance_of,
     owner_of,
     seconds_of,
@@ -36,8 +38,13 @@ _Named = tuple[str, str, str]
 """Namespace, kind and name."""
 
 
+class _Strategy(KubeObject, frozen=True):
+    type: str | None = None
+
+
 class _SetSpec(KubeObject, frozen=True):
     replicas: int = 1
+    strategy: _Strategy = _Strategy()  # Of a Deployment.
 
 
 class _SetStatus(KubeObject, frozen=True):
@@ -68,6 +75,7 @@ class WorkloadPlace(msgspec.Struct, frozen=True, kw_only=True):
     node_name: str
     pods: int
     running: int
+    movable: int = 0  # Of those that run: how many meshd's failover may move.
 
 
 class Workload(msgspec.Struct, frozen=True, kw_only=True):
@@ -82,6 +90,7 @@ class Workload(msgspec.Struct, frozen=True, kw_only=True):
     per_machine: bool  # Each serves its machine, and is not missed while that is off.
     places: tuple[WorkloadPlace, ...]
     reasons: tuple[WorkloadReason, ...]
+    has_claims: bool = False  # Its pods have a PersistentVolumeClaim.
 
 
 def workloads_of(
@@ -122,6 +131,10 @@ def _workload(named: _Named, pods: Sequence[Pod], asks: PodSet | None, now_s: fl
         hindered[_unmade(named, asks)] = unmade
     placed = Counter(pod.spec.node_name for pod, _ in judged if pod.spec.node_name)
     running = Counter(pod.spec.node_name for pod, why in judged if why is None)
+    strategy = asks.spec.strategy.type if asks is not None else None
+    movable = Counter(
+        pod.spec.node_name for pod, why in judged if why is None and _is_movable(pod, strategy)
+    )
     return Workload(
         namespace=printable(namespace),
         kind=printable(kind),
@@ -131,11 +144,18 @@ def _workload(named: _Named, pods: Sequence[Pod], asks: PodSet | None, now_s: fl
         running=running.total(),
         per_machine=per_machine,
         places=tuple(
-            WorkloadPlace(node_name=printable(node), pods=count, running=running[node])
+            WorkloadPlace(
+                node_name=printable(node), pods=count, running=running[node], movable=movable[node]
+            )
             for node, count in sorted(placed.items())
         ),
         reasons=_reasons(hindered),
+        has_claims=any(map(has_claim, pods)),
     )
+
+
+def _is_movable(pod: Pod, strategy: str | None) -> bool:
+    return why_not_movable(msgspec.to_builtins(pod), strategy) is None
 
 
 def _meant_to_run(kind: str, pods: Sequence[Pod]) -> list[Pod]:
