@@ -45,6 +45,9 @@ Wanted = TypeVar("Wanted")
 BEAT_S = 10.0
 """So often at least who reads along hears something, and so knows that the daemon is there."""
 
+PODS_WAIT_S = 3.0
+"""For Kubernetes to list its pods. Then a plan is made without their names."""
+
 _NUMBER = re.compile("[0-9]{1,3}")
 _HERE = re.compile(r"(localhost|127\.0\.0\.1|\[::1\])(:[0-9]+)?", re.IGNORECASE)
 _FOR_ALL = ("/metrics", "/livez", "/readyz")
@@ -339,6 +342,9 @@ def _forecast(readable: Readable) -> Callable[[Request], Awaitable[Response]]:
         add, size = map(int, numbers)
         try:
             lose = asked.getlist("lose")
+            if lose:
+                with trio.move_on_after(PODS_WAIT_S):
+                    await readable.workloads.settled()
             body = readable.forecast_json(lose, add=add, control_plane=size or None)
         except NoSuchNode as error:
             return JSONResponse({"error": str(error)}, status_code=404)

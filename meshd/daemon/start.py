@@ -355,6 +355,7 @@ def _view(
         tally=opened.tally,
         read_given=read_given,
         admin_kubeconfig=cluster.admin_kubeconfig.file,
+        failover=opened.settings.failover,
     )
 
 
