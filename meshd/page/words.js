@@ -53,7 +53,7 @@ export const withCommands = (text) => text.split("`").map((part, at) =>
 
 /** Tell what is wrong, what else could be lost, how to get in, and what happened until this moment. */
 export function overview({ picture, story, moment, go, suppose, proofs, stopped, runs }) {
-  const wrong = Object.entries(picture.health ?? {});
+  const wrong = Object.entries(picture.health ?? {}).sort(([, one], [, other]) => (other.severity === "error") - (one.severity === "error"));
   const textOf = proofs.areShown ? (event) => event.text : plainly;
   const told = gathered(story.filter((event) => event.moment <= moment && textOf(event))).slice(-LINES).reverse();
   const names = new Map(Object.entries(picture.nodes).map(([id, node]) => [node.id, called(id, picture)]));
@@ -67,13 +67,13 @@ export function overview({ picture, story, moment, go, suppose, proofs, stopped,
           const there = heard.filter((id) => picture.nodes[id].site === key);
           return there.length > 0 && h("button", { key: name, onclick: () => suppose(...there) }, name);
         }))),
+    checks(picture),
     stopped,
     wrong.length > 0 && h("section", { key: "health" }, h("h2", {}, "To fix"),
       wrong.map(([key, item]) => h("article", { key, class: item.severity },
         h("p", {}, sentence(item.message)),
         item.fix && h("p", { class: "fix" }, withCommands(sentence(item.fix))),
         h("small", {}, item.code)))),
-    checks(picture),
     runs,
     picture.endpoint && h("section", { key: "endpoint" }, h("h2", {}, "Kubernetes"),
       h("p", {}, "For kubectl, type this on a server:"), command("meshd kubeconfig --merge"),

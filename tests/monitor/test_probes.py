@@ -14,7 +14,7 @@ import trio.testing
 from meshd.cli.explain import meanings
 from meshd.k3s.monitor import dns, probes
 from meshd.k3s.monitor.grace import FAILOVER_S, OK, START_S
-from meshd.k3s.monitor.reasons import reason_in_events
+from meshd.k3s.monitor.reasons import reason_in_events, reason_in_status
 from meshd.k3s.monitor.scope import Scope, scope_of
 from meshd.k3s.paths import K3sPaths
 from meshd.schema import ChecksRecord, sound
@@ -206,3 +206,10 @@ def test_a_pod_that_has_a_node_is_not_explained_by_why_it_had_none() -> None:
     assert (
         reason_in_events(starting, [{"reason": "FailedScheduling", "message": "m"}]) == "Creating"
     )
+
+
+def test_a_pull_that_is_tried_again_and_again_has_one_reason() -> None:
+    failed = {"reason": "ErrImagePull", "message": "no such host"}
+    waits = {"reason": "ImagePullBackOff", "message": 'Back-off "x": ErrImagePull: no such host'}
+    pods = [system_pod("coredns", container={"state": {"waiting": one}}) for one in (failed, waits)]
+    assert len({reason_in_status(one) for one in pods}) == 1

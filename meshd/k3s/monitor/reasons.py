@@ -50,6 +50,9 @@ def reason_in_status(pod: Json) -> str | None:
         waiting = state.get("waiting", {})
         if waiting.get("reason") == "CrashLoopBackOff":
             return f"CrashLoopBackOff after {code}" if ended else "CrashLoopBackOff"
+        # The kubelet alternates between this error and a back-off that repeats it.
+        if pull_error := waiting.get("message", "").partition("ErrImagePull: ")[2]:
+            return _quote({"reason": "ErrImagePull", "message": pull_error})
         if waiting.get("message"):
             return _quote(waiting)
         if state.get("terminated", {}).get("exitCode"):
