@@ -270,7 +270,7 @@ def _wrong(
         yield say(_off(status, lost), "")
     problem = worst_problem(status.checks)
     is_failing = problem is not None and problem.state == "failing"
-    if (error := _first_error(status, but=APPLICATION_CODES if is_failing else ())) is not None:
+    if (error := _first_error(status, but=APPLICATION_CODES)) is not None:
         yield _bad(error, "")
     if problem is not None and is_failing:
         yield _bad(_title(problem), "")

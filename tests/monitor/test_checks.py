@@ -147,3 +147,16 @@ def test_all_machines_know_of_a_closed_vxlan(network: Network) -> None:
     status = network.status()
     assert (status.checks["pod_network"].state, codes(status)) == ("failing", ["MESH-3322"])
     assert (headline_of(status).tone, vouches(status)) == ("bad", False)
+
+
+def test_a_vxlan_is_not_judged_while_k3s_starts_at_one_end(network: Network) -> None:
+    one, other = network.workers
+    starting = network.world.machines[other].node
+    closed = (ClosedPort(node=starting, port=VXLAN, answer="silence"),)
+    network.state(other, OwnStatement("ports", PortsRecord(listens=(VXLAN,))))
+    network.state(one, OwnStatement("ports", PortsRecord(listens=(VXLAN,), closed=closed)))
+    for machine in (one, network.servers[0]):
+        known = node_in(network.world, machine).directory[starting]
+        known.k3s = msgspec.structs.replace(known.k3s, state="starting")
+        status = status_in(network.world, machine)
+        assert ("pod_network" in status.checks, headline_of(status).tone) == (False, "wait")

@@ -35,12 +35,13 @@ class Flannel:
 
 
 @pytest.fixture
-def flannel(monkeypatch: pytest.MonkeyPatch, autojump_clock: trio.testing.MockClock) -> Flannel:
-    assert autojump_clock
+def flannel(monkeypatch: pytest.MonkeyPatch) -> Flannel:
     return Flannel(monkeypatch)
 
 
-async def test_the_tables_are_read_again_only_when_a_ping_fails(flannel: Flannel) -> None:
+async def test_the_tables_are_read_again_only_when_a_ping_fails(
+    flannel: Flannel, autojump_clock: trio.testing.MockClock
+) -> None:
     probe = vxlan.VxlanProbe()
     assert [await probe.cross(MACHINE) for _ in range(3)] == [None] * 3
     assert flannel.reads == 1
@@ -52,7 +53,9 @@ async def test_the_tables_are_read_again_only_when_a_ping_fails(flannel: Flannel
     assert (await probe.cross(MACHINE), probe.answered) == ("silence", set())
 
 
-async def test_a_machine_that_flannel_does_not_know_is_not_judged(flannel: Flannel) -> None:
+async def test_a_machine_that_flannel_does_not_know_is_not_judged(
+    flannel: Flannel, autojump_clock: trio.testing.MockClock
+) -> None:
     probe = vxlan.VxlanProbe()
     assert (await probe.cross("10.9.0.3"), probe.answered) == (None, set())
     flannel.is_open = False

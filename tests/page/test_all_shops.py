@@ -25,6 +25,7 @@ from meshd.host.clock import read_moment
 from meshd.report import (
     NAME_MAX,
     NUMBER_MAX,
+    Check,
     Headline,
     Link,
     Machine,
@@ -66,6 +67,7 @@ def nonsense(report: Report) -> Report:
         links={"__proto__ nobody": Link(relays=("toString",), rtt_ms=NUMBER_MAX), "": Link()},
         vip=Vip(address=text, holder="__proto__"),
         health={"": Trouble(code="constructor", severity=text, message=text)},
+        checks={"__proto__": Check(state=text, message=text)},
     )
     return msgspec.structs.replace(report, picture=picture, certificate_end_ms=NUMBER_MAX)
 
@@ -181,6 +183,7 @@ def test_a_shop_that_talks_nonsense_breaks_no_page(
         page.locator(".map li a").last.click()
         page.wait_for_selector("dt:text('State')")
         assert page.evaluate("document.documentElement.scrollWidth") <= width
+        assert "Checks" in page.locator("aside h2").all_text_contents()
         assert "\u202e" not in page.inner_text("body")
         assert max(map(len, page.locator("aside h2").all_inner_texts())) <= NAME_MAX
 

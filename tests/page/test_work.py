@@ -70,3 +70,20 @@ def test_a_name_from_kubernetes_is_text_and_never_a_command(browser: Any, tmp_pa
         assert page.locator("img").count() == 0
         assert page.locator("code").all_inner_texts() == ["kubectl -n shop describe pod odd-0"]
         assert page.evaluate("document.documentElement.scrollWidth") <= 390
+
+
+def test_checks_are_listed_and_errors_stand_before_warnings(browser: Any, tmp_path: Path) -> None:
+    told = story(as_told(*TILLS))
+    told["past"]["start"]["picture"] |= {
+        "checks": {
+            "scheduler": {"state": "ok", "message": "it runs"},
+            "dns": {"state": "failing", "message": "no answer"},
+        },
+        "health": {
+            code: {"code": code, "severity": severity, "message": "m"}
+            for code, severity in (("MESH-6036", "warning"), ("MESH-5050", "error"))
+        },
+    }
+    with opened(browser, saved(told, tmp_path)) as page:
+        assert page.locator(".runs .bad span").all_inner_texts() == ["no answer"]
+        assert page.locator("article small").all_inner_texts() == ["MESH-5050", "MESH-6036"]

@@ -98,10 +98,15 @@ def without_kube_vip(directory: Directory, servers: Collection[NodeId]) -> list[
 
 
 def vxlan_failures(directory: Directory) -> list[tuple[Known, Known]]:
-    """Return the pairs of reachable machines between which the VXLAN passes nothing."""
+    """Return the pairs of ready machines between which the VXLAN passes nothing.
+
+    A k3s that starts has flannel's device before it has the routes.
+    """
     if not any(known.ports.closed for known in directory):
         return []
-    here = {one.node: one for one in directory.here() if _VXLAN in one.ports.listens}
+    here = {
+        one.node: one for one in directory.here() if one.is_ready and _VXLAN in one.ports.listens
+    }
     pairs = {
         (min(node, closed.node), max(node, closed.node))
         for node, known in here.items()
