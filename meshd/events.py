@@ -185,6 +185,11 @@ class Enrolled:
 
 
 @dataclass(frozen=True, slots=True)
+class TokenReplaced:
+    """A peer that proved it knows this node's token says that the token was replaced."""
+
+
+@dataclass(frozen=True, slots=True)
 class Wakeup:
     """The deadline passed with nothing else to do."""
 
@@ -203,6 +208,7 @@ Event = (
     | HealthObserved
     | MembershipReset
     | Enrolled
+    | TokenReplaced
     | Sight
     | Wakeup
 )

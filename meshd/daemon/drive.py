@@ -34,6 +34,7 @@ from meshd.events import (
     Received,
     Seal,
     Send,
+    TokenReplaced,
     Wakeup,
     durable_first,
 )
@@ -62,6 +63,7 @@ class Situation:
     def __init__(self, facts: FactsObserved) -> None:
         self._facts = facts
         self._k3s: K3sObserved | None = None
+        self._replaced: TokenReplaced | None = None
         self._connections: dict[NodeId, Connected] = {}
         self._links: dict[NodeId, LinkObserved] = {}
         self._clocks: dict[NodeId, ClockObserved] = {}
@@ -74,6 +76,8 @@ class Situation:
                 self._facts = event
             case K3sObserved():
                 self._k3s = event
+            case TokenReplaced():
+                self._replaced = event
             case Connected(peer):
                 self._connections[peer] = event
             case Disconnected(peer):
@@ -112,7 +116,8 @@ class Situation:
 
     def replay(self) -> list[Event]:
         """Return the events that tell a new node how things stand."""
-        events: list[Event] = [self.health, self._facts]
+        events: list[Event] = [self._replaced] if self._replaced else []  # Before any vote.
+        events += [self.health, self._facts]
         events += [self._k3s] if self._k3s is not None else []
         events += [self._connections[peer] for peer in sorted(self._connections)]
         events += [self._links[peer] for peer in sorted(self._links)]
