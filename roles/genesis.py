@@ -191,6 +191,11 @@ class Genesis:
         )
         return effects + self._advance(now) if effects else []
 
+    def stop_voting(self, now: Instant) -> list[Effect]:
+        """Only learn from now on. The caller keeps the reason, and repeats this after a restart."""
+        self._voter.may_vote = False
+        return self._advance(now)
+
     def tick(self, now: Instant) -> list[Effect]:
         """Do what is due."""
         return self._advance(now) if self.deadline <= now else []

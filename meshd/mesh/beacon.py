@@ -33,6 +33,7 @@ class Beacon(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
     seeking: bool = False  # Whether it is linked to nobody yet, so that everyone should answer.
     dials: bool = False  # Whether it only dials, and nobody should dial it.
     calls: tuple[str, ...] = ()  # Nodes that it needs now, by `call_sign`: they should answer.
+    replaced: bool = False  # In an answer: the token that seals this beacon was replaced.
 
 
 def call_sign(node: str) -> str:

@@ -2,10 +2,12 @@
 
 The dialer says a nonce, the listener answers with its own, the dialer proves first, then the
 listener (keys.Meeting says what a proof covers). A stranger learns nothing but that it is one.
+A listener that refuses a token which was good once says why, and proves that it knows that token.
 """
 
 from __future__ import annotations
 
+import hmac
 import secrets
 from collections.abc import Mapping, Sequence
 
@@ -28,10 +30,14 @@ OVER: Mapping[Over, bytes] = {
     "expired": b"\x02" * PROOF_SIZE,
     "used up": b"\x03" * PROOF_SIZE,
 }
-"""The same for a token that was good once. Older programs take it for a wrong proof."""
+"""The same for a token that was good once. Older programs take it for a wrong proof.
+
+The proof of the refusal follows. Older programs neither send nor read it.
+"""
 
 
 TOO_LATE = "MESH-3349"
+OLD_TOKEN = "MESH-3356"  # noqa: S105  (a code)
 
 
 class NotLetIn(Exception):
@@ -55,11 +61,15 @@ class TokenRefused(NotLetIn):
 
 
 class TurnedAway(NotLetIn):
-    """The other end says that our `token` was good once, and lets this machine in no longer."""
+    """The other end says that our `token` was good once, and lets this machine in no longer.
 
-    def __init__(self, token: str) -> None:
+    Anybody can say that. `is_proven` is true if the other end proved that it knows our token.
+    """
+
+    def __init__(self, token: str, *, is_proven: bool) -> None:
         super().__init__(f"it says that our token {token}", "")
         self.token = token
+        self.is_proven = is_proven
 
 
 def _said(why: Over, limits: Limits | None) -> str:
@@ -85,6 +95,14 @@ async def read_exactly(stream: ByteStream, size: int) -> bytes:
             raise EOFError
         held += more
     return held
+
+
+async def _read_proof(stream: ByteStream) -> bytes:
+    """Return the proof that follows a refusal; empty if the other end sends none."""
+    try:
+        return await read_exactly(stream, PROOF_SIZE)
+    except Exception:  # noqa: BLE001 - An older program hangs up; libp2p raises what it likes.
+        return b""
 
 
 async def prove_as_dialer(
@@ -115,7 +133,8 @@ async def prove_as_dialer(
         raise TokenRefused("it says that our token's proof is wrong")
     for why, one in OVER.items():
         if answer == one:
-            raise TurnedAway(_said(why, limits))
+            is_proven = hmac.compare_digest(await _read_proof(stream), meeting.proof(keys[0], why))
+            raise TurnedAway(_said(why, limits), is_proven=is_proven)
     if (used := meeting.proven_by(keys, "listener", answer)) is None:
         raise TokenRefused("its proof is not made with our token")
     return used
@@ -144,8 +163,7 @@ async def check_as_listener(
         await stream.write(REFUSAL)
         raise TokenRefused("its proof is not made with our token")
     if (why := keys.over(peer, used)) is not None:
-        await stream.write(OVER[why])
-        raise NotLetIn(
-            f"its token {_said(why, used.limits)}", "" if why == "replaced" else TOO_LATE
-        )
+        await stream.write(OVER[why] + meeting.proof(used, why))
+        code = OLD_TOKEN if why == "replaced" else TOO_LATE
+        raise NotLetIn(f"its token {_said(why, used.limits)}", code)
     return meeting.proof(used, "listener"), used

@@ -15,7 +15,7 @@ from typing import Literal
 from ledger import NodeId
 from meshd.config.naming import derive
 from meshd.config.schema import Network
-from roles.limits import Limits
+from roles.limits import Limits, Over
 
 NONCE_SIZE = 16
 PROOF_SIZE = 32
@@ -69,8 +69,12 @@ class Meeting:
     dialer_nonce: bytes
     listener_nonce: bytes
 
-    def proof(self, keys: NetworkKeys, side: Side) -> bytes:
-        """Return the 32 bytes by which `side` shows that it holds `keys`."""
+    def proof(self, keys: NetworkKeys, side: Side | Over) -> bytes:
+        """Return the 32 bytes by which `side` shows that it holds `keys`.
+
+        A listener that refuses the dialer puts its reason in place of `side`, so that this proof
+        is good for that refusal only.
+        """
         fields = (
             b"meshd token proof v1",
             side.encode(),

@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 import socket
 import struct
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
 
@@ -59,6 +59,7 @@ class LanBeacon:
         alone: whether none is.
         wanted: whether this node has a reason to link with one that is not connected.
         foreign: told of the IP addresses of other networks' beacons.
+        replaced: called when a member answers that this node's token was replaced.
     """
 
     def __init__(
@@ -73,6 +74,7 @@ class LanBeacon:
         alone: Callable[[], bool],
         wanted: Callable[[NodeId], bool],
         foreign: Callable[[str], None],
+        replaced: Callable[[], Awaitable[None]],
     ) -> None:
         self._own = own
         self._keys = keys
@@ -83,6 +85,7 @@ class LanBeacon:
         self._alone = alone
         self._wanted = wanted
         self._foreign = foreign
+        self._replaced = replaced
         self._called: dict[NodeId, float] = {}  # When each was first called lately, oldest first.
         self._sent = 0  # Since the last change.
         self._answered: dict[str, float] = {}
@@ -227,6 +230,8 @@ class LanBeacon:
     ) -> None:
         """Act on a beacon, or ask the machine that it came from first, with the same keys."""
         node, now = NodeId(beacon.node), trio.current_time()
+        if beacon.replaced:  # Sooner than any handshake, so before others of this token can vote.
+            await self._replaced()
         if beacon.dials or not self._keys.admits(node, keys):
             if self._addresses.share_subnet(place_of(beacon, host)) and not beacon.answer:
                 await self._answer(beacon, keys, family, source)
@@ -270,8 +275,10 @@ class LanBeacon:
         self._answered[beacon.node] = now
         while len(self._answered) > ANSWERED_MAX:
             del self._answered[next(iter(self._answered))]
+        replaced = self._keys.over(NodeId(beacon.node), keys) == "replaced"
+        datagram = self._datagram(keys, answer=True, replaced=replaced)
         with suppress(OSError):
-            await self._sockets[family].sendto(self._datagram(keys, answer=True), source)
+            await self._sockets[family].sendto(datagram, source)
 
     async def _take_size(
         self, datagram: bytes, host: str, sock: trio.socket.SocketType, source: tuple[object, ...]
@@ -289,7 +296,7 @@ class LanBeacon:
             self._mtus[host] = sizes.LARGE if card is None else min(card.mtu, sizes.LARGE)
         return self._mtus[host]
 
-    def _datagram(self, keys: NetworkKeys, *, answer: bool) -> bytes:
+    def _datagram(self, keys: NetworkKeys, *, answer: bool, replaced: bool = False) -> bytes:
         calls = [call_sign(node) for node in self._calls() if not self._linked(node)]
         beacon = Beacon(
             node=self._own,
@@ -299,6 +306,7 @@ class LanBeacon:
             seeking=self._alone(),
             dials=self._keys.is_guest,
             calls=tuple(calls[-CALLS_MAX:]),
+            replaced=replaced,
         )
         return seal(beacon, keys)
 

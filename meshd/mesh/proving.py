@@ -6,13 +6,15 @@ end's goes out, so that the first request never comes too early.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
 from ledger import NodeId
 from meshd.events import Channel
 from meshd.mesh.handshake import (
+    OLD_TOKEN,
+    REPLACED,
     TIMEOUT_S,
     NotLetIn,
     TokenRefused,
@@ -52,6 +54,9 @@ class Proving:
         links: know which peers are banned.
         member_streams: what a member may ask for.
         log: is told of each new refusal.
+        has_beacon: returns whether a beacon, which only holders of the token can write, named a
+            peer. Older programs prove their refusals in no other way.
+        replaced: is called when a holder of this node's token says that it was replaced.
     """
 
     def __init__(
@@ -61,7 +66,12 @@ class Proving:
         links: Links,
         member_streams: MemberStreams,
         log: Log,
+        *,
+        has_beacon: Callable[[NodeId], bool],
+        replaced: Callable[[], Awaitable[None]],
     ) -> None:
+        self._has_beacon = has_beacon
+        self._replaced = replaced
         self._own = own
         self._keys = keys
         self._links = links
@@ -82,6 +92,14 @@ class Proving:
     def come_in(self) -> None:
         """Note that this node is no longer a guest: the peers it dialled had the newest key."""
         self._proven = dict.fromkeys(self._proven, self._keys[0])
+
+    def forgive(self, hosts: Sequence[str], peer: NodeId) -> None:
+        """Forget the refusals that a new link with `peer` has made obsolete.
+
+        A link with the first token says nothing about that token: the peer may be refused, too.
+        """
+        is_member = self._keys.is_guest or self._keys.replacements > 0
+        self.refusals.forgive(hosts, peer, is_member=is_member)
 
     def _note(self, peer: NodeId, used: NetworkKeys) -> None:
         self._proven.pop(peer, None)
@@ -128,6 +146,8 @@ class Proving:
         try:
             with trio.fail_after(timeout_s):
                 return await self._prove(connection)
+        except TurnedAway as error:
+            await self._take_refusal(hosts, connection.peer, error)
         except NotLetIn as error:
             self._refuse(hosts, connection.peer, error)
         except Exception:  # noqa: BLE001
@@ -148,7 +168,7 @@ class Proving:
             raise
         self._note(peer, used)
         if not self.belongs(peer):
-            raise NotLetIn("its token was replaced", "")
+            raise NotLetIn(f"its token {REPLACED}", OLD_TOKEN)
         self._member_streams.admit(connection)
         streams: Streams = {}
 
@@ -160,6 +180,16 @@ class Proving:
                 nursery.start_soon(open_stream, name)
         return streams
 
+    async def _take_refusal(self, hosts: Sequence[str], peer: NodeId, error: TurnedAway) -> None:
+        """Believe a peer that knows this node's token; a stranger only gets a warning in status."""
+        if not (error.is_proven or self._has_beacon(peer)):
+            self._refuse(hosts, peer, NotLetIn(f"{error}, and does not prove that it knows it"))
+            return
+        self._refuse(hosts, peer, error)
+        self.refusals.turned_away(peer, error.token, trio.current_time())
+        if error.token == REPLACED:
+            await self._replaced()
+
     def _refuse(self, hosts: Sequence[str], peer: NodeId, error: NotLetIn) -> None:
         is_first = self.refusals.add(
             hosts,
@@ -168,8 +198,6 @@ class Proving:
             trio.current_time(),
             code=error.code,
         )
-        if isinstance(error, TurnedAway):
-            self.refusals.turned_away(error.token, trio.current_time())
         if is_first:
             where = ", ".join(hosts)
             self._log("token_refused", f"no link with {where} ({peer}): {error}")

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass
 
 from ledger import NodeId
-from meshd.mesh.handshake import REPLACED, TOO_LATE
+from meshd.mesh.handshake import OLD_TOKEN, REPLACED, TOO_LATE
 from roles import Finding
 
 _TEXTS = {
@@ -14,6 +14,7 @@ _TEXTS = {
     "MESH-3104": "no link with {where}",
     TOO_LATE: "{have} a token that lets nobody else in",
     "MESH-3355": "no link with {where}",
+    OLD_TOKEN: "{have} an old token, and cannot join",
 }
 
 KEPT_MAX = 64
@@ -40,6 +41,7 @@ class Refusals:
         self._held: dict[tuple[NodeId, str], PeerRefusal] = {}
         self._foreign: dict[str, float] = {}
         self._turned_away = float("-inf"), ""  # When this node was last, and why.
+        self._turned_away_by: NodeId | None = None
 
     @property
     def all(self) -> tuple[PeerRefusal, ...]:
@@ -71,16 +73,24 @@ class Refusals:
             del self._held[oldest]
         return old is None
 
-    def forgive(self, hosts: Collection[str], peer: NodeId) -> None:
-        """Forget the refusals of a machine that there is a link with: its file was put right."""
-        self._turned_away = float("-inf"), ""
+    def forgive(self, hosts: Collection[str], peer: NodeId, *, is_member: bool = False) -> None:
+        """Forget the refusals of a machine that there is a link with: its file was put right.
+
+        This node's own refusal ends if that machine gave it, or `is_member` of the cluster.
+        """
+        if is_member or peer == self._turned_away_by:
+            self.forget_own()
         for key, refusal in list(self._held.items()):
             if refusal.peer == peer or not set(hosts).isdisjoint(refusal.hosts):
                 del self._held[key]
 
-    def turned_away(self, token: str, now: float) -> None:
+    def forget_own(self) -> None:
+        """Forget what was said of this node's token: this node is a member after all."""
+        self._turned_away = float("-inf"), ""
+
+    def turned_away(self, peer: NodeId, token: str, now: float) -> None:
         """Note that a member lets this node in no longer, and what became of its `token`."""
-        self._turned_away = now, token
+        self._turned_away, self._turned_away_by = (now, token), peer
 
     def own(self, now: float) -> str:
         """Return what a member said lately of this node's token; empty if it is good."""
@@ -114,7 +124,8 @@ class Refusals:
         for code, begins in _TEXTS.items():
             if found := [refusal for refusal in fresh if refusal.code == code]:
                 text = begins.format(where=_places(found), have=_have(found))
-                yield Finding(code=code, severity="warning", text=f"{text}: {found[-1].why}")
+                text += "" if code == OLD_TOKEN else f": {found[-1].why}"
+                yield Finding(code=code, severity="warning", text=text)
         foreign = self.foreign(now)
         if foreign and seeking:
             yield Finding(

@@ -15,7 +15,7 @@ from ledger import NodeId
 from meshd.errors import MeshdError, NotPermitted, UsageError
 from meshd.node.directory import Directory, Known
 from meshd.node.orders import Standing
-from roles import ClusterPlan, Finding
+from roles import ClusterPlan, Finding, Wait
 from roles.roll import MEMBERS_MAX, NUMBER_MAX, Roll, marks_of
 
 ROLL_PROTOCOL = 5
@@ -23,6 +23,19 @@ ROLL_PROTOCOL = 5
 
 AT_ONCE_S = 10.0
 """Who wants to replace a token that is younger has hardly seen that somebody did."""
+
+REPLACED = "replaced"
+"""`node/<id>/replaced`: this node has learnt that the network's first token was replaced.
+
+So a cluster exists, and no node that holds such an entry votes on another (ADR 0031).
+"""
+
+REPLACED_FINDING = Finding(
+    code="MESH-3347",
+    text="this machine's token was replaced, so it starts no cluster and cannot join one",
+)
+
+NEW_TOKEN = Wait("the cluster's new token (MESH-3347)", fails=True)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -34,11 +34,12 @@ from meshd.events import (
     SecretSealed,
     Send,
     TimeObserved,
+    TokenReplaced,
     Wakeup,
     durable_first,
 )
 from meshd.node.clocks import RECHECK_S
-from meshd.node.enrolment import roll_health, unsecured
+from meshd.node.enrolment import NEW_TOKEN, REPLACED, REPLACED_FINDING, roll_health, unsecured
 from meshd.node.health import (
     Lateness,
     changed_settings,
@@ -145,7 +146,7 @@ class Node:
         self._people: tuple[tuple[Candidate, ...], frozenset[NodeId]] = (), frozenset()
         self._seals, self._address_log = Seals(), AddressLog()
         self.care = Care(signer, network_id, repair_after_s)
-        self._follow = Follow()
+        self._follow, self._is_replaced = Follow(), False
         self._registers = OwnRegisters(self.me)
         self._out: list[Effect] = []
         self._started, self._unsettled = False, True
@@ -188,6 +189,8 @@ class Node:
     def wait(self) -> Wait | None:
         """What `waiting_for` says, with the machines that could end it."""
         state, plan = self.genesis.state, self.standing.plan
+        if self._needs_new_token:
+            return NEW_TOKEN
         return self._contact.wait or waiting_for(
             self.directory,
             wish=self.facts.role_wish,
@@ -196,6 +199,10 @@ class Node:
             observed=self.observed,
             sealed=self._view.sealed_for(self.standing),
         )
+
+    @property
+    def _needs_new_token(self) -> bool:
+        return self._is_replaced and not self.genesis.state.formed
 
     @property
     def phase(self) -> NodePhase:
@@ -216,7 +223,9 @@ class Node:
     def health(self) -> tuple[Finding, ...]:
         """What is wrong: the shell's findings and the core's own, errors first."""
         is_planned = (plan := self.standing.plan) is not None and plan.vip == self.vip
-        shell = greeted(self.shell_health, self.directory, is_planned=is_planned)
+        shell = list(greeted(self.shell_health, self.directory, is_planned=is_planned))
+        if self._needs_new_token and all(one.code != REPLACED_FINDING.code for one in shell):
+            shell.insert(0, REPLACED_FINDING)
         return self._contact.tell(self._lateness.tell([*shell, *self._findings()]))
 
     def _findings(self) -> Iterator[Finding]:
@@ -272,7 +281,7 @@ class Node:
         if self.directory[self.me].leaves:  # It is back.
             self._write(f"node/{self.me}/leaves", msgspec.msgpack.encode(False), now)
 
-    def _react(self, event: Event, now: Moment) -> None:  # noqa: C901 - One case an event.
+    def _react(self, event: Event, now: Moment) -> None:  # noqa: C901, PLR0912 - One case each.
         match event:
             case Received():
                 self._received(event, now)
@@ -303,12 +312,26 @@ class Node:
                 self._write(*reset_entry(self._signer, self.network_id, event.reset), now)
             case Enrolled(records):
                 self._write_all(records, now)
+            case TokenReplaced():
+                self._stop_voting(now)
             case Sight():
                 to_write, deeds = self.care.take(event, self._view, self.standing, now)
                 self._write_all(to_write, now)
                 self._out += deeds
             case Wakeup():
                 pass
+
+    def _stop_voting(self, now: Moment) -> None:
+        """Record in the ledger that the token was replaced, and never vote with it again.
+
+        A member of a formed cluster has nothing left to vote on. A node with a ticket has a later
+        token, which names its cluster and gives no vote.
+        """
+        if self._is_replaced or self.facts.ticket or self.genesis.state.formed:
+            return
+        self._is_replaced = self._unsettled = True
+        self._from_genesis(self.genesis.stop_voting(now.at), now)
+        self._write(f"node/{self.me}/{REPLACED}", msgspec.msgpack.encode(True), now)
 
     def _link_changed(
         self, event: Connected | Disconnected | LinkObserved | ClockObserved, now: Moment
@@ -514,6 +537,8 @@ class Node:
     def _learned(self, entry: Entry, now: Moment) -> None:
         self._unsettled = True
         self._out += self._view.take(entry)
+        if entry.key == f"node/{entry.author}/{REPLACED}":
+            self._stop_voting(now)
         record = entry.value if entry.key.startswith("genesis/") else None
         if record is not None and self._contact.may_read(knows=bool(self.genesis.plans)):
             self._from_genesis(self.genesis.learn(record, now.at), now)

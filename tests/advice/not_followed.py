@@ -11,7 +11,7 @@ ELSEWHERE = {
     "tests/lab/test_firewall.py": "MESH-3324",
     "tests/lab/test_readdress.py": "MESH-4021",
     "tests/lab/test_renewal.py": "MESH-3314",
-    "tests/lab/test_rotation.py": "MESH-3347 MESH-4052",
+    "tests/lab/test_rotation.py": "MESH-3347 MESH-3356 MESH-4052",
     "tests/lab/test_stolen.py": "MESH-4051 MESH-4055",
     "tests/lab/test_tokens.py": "MESH-3101",
     "tests/lab/test_limits.py": "MESH-3348 MESH-3349",

@@ -105,6 +105,45 @@ def test_machines_stay_with_the_token_they_have_and_new_ones_need_the_new_one(
     ))  # fmt: skip
 
 
+def test_spares_with_the_old_file_form_no_second_cluster_and_join_with_the_new_token(
+    bench: Bench,
+) -> None:
+    built = bench.up(nodes=3, control_plane=1)
+    bench.wait_until_complete(built)
+    (server,) = servers(built)
+    members = {"n1", "n2", "n3"}
+    new = rotate(bench, server)
+    spares = {built.add() for _ in members}
+
+    def are_linked_and_refused() -> bool:
+        return all(
+            linked(built, one) == spares - {one} and "MESH-3347" in codes(built, one)
+            for one in spares
+        )
+
+    bench.wait_until("the spares to know it", are_linked_and_refused)
+    bench.wait_until("the server to list them", lambda: "MESH-3356" in codes(built, server))
+
+    # They remember it where no member can tell them again.
+    for name in sorted(members | spares):
+        built.kill(name)
+    for name in sorted(spares):
+        built.start(name)
+    bench.wait_until("the spares to know it still", are_linked_and_refused)
+    found = [one.status for one in glance.look(built) if one.name in spares]
+    assert {status["genesis"]["phase"] for status in found} == {"discovering"}
+
+    for name in sorted(spares):
+        built.kill(name)
+        give(built.node(name), new)
+    for name in sorted(members | spares):
+        built.start(name)
+    bench.wait_until_complete(built)
+    everyone = members | spares
+    assert not [one for one in everyone if codes(built, one) & {"MESH-3347", "MESH-3356"}]
+    assert len(bench.clusters()) == 1
+
+
 def test_whoever_is_cut_off_meanwhile_and_whenever_the_power_fails_one_token_holds(
     bench: Bench,
 ) -> None:

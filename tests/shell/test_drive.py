@@ -26,6 +26,7 @@ from meshd.events import (
     Note,
     Persist,
     Send,
+    TokenReplaced,
     Wakeup,
 )
 from meshd.metrics import Tally
@@ -88,6 +89,21 @@ async def test_a_full_disk_silences_the_node_and_it_goes_on_from_the_disk(
     assert bench.view.stalled_reason() is None
     # The rebuilt node was told again who is connected.
     assert bench.driver.node.directory[NodeId("12D3KooWpeer")].connected
+
+
+async def test_a_refusal_that_came_while_the_disk_was_full_still_precedes_every_vote(
+    bench: Bench, autojump_clock: trio.testing.MockClock
+) -> None:
+    bench.store.full = True
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(bench.driver.run)
+        await bench.events.send(TokenReplaced())
+        await trio.sleep(60)
+        bench.store.full = False
+        await trio.sleep(60)
+        nursery.cancel_scope.cancel()
+    assert bench.store.load().votes == ()
+    assert "MESH-3347" in [item.code for item in bench.driver.node.health]
 
 
 async def test_a_restarted_daemon_goes_on_where_the_disk_says(
