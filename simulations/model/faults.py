@@ -19,6 +19,7 @@ def lose(world: World, machine: Machine) -> None:
     """Take a machine away for good."""
     world.crash(machine, power_cut=True, down_s=1e9)
     machine.lost, machine.is_sound = True, False
+    machine.lost_before_done = not world.checkers.decided("done")
     machine.k3s.kill(power_cut=True)
     world.say(machine, "is LOST for good")
 

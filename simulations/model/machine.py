@@ -169,6 +169,7 @@ class PeerStart:
     repair_after_s: float = 600.0
     network_id: str = NETWORK_ID
     k3s_runs: bool = True
+    root: bytes = b""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -201,6 +202,7 @@ class Machine:
     edition: int = 0  # Counts wiped disks: each makes a new identity.
     planned: dict[str, int] = field(default_factory=dict)  # For the next look, and in which life.
     lost: bool = False  # For good.
+    lost_before_done: bool = False
     asleep: bool = False  # The daemon, or the whole machine, got SIGSTOP.
     writes: bool = False  # The node waits for its disk.
     backlog: list[Event] = field(default_factory=list)  # What waits for it meanwhile.
@@ -216,6 +218,7 @@ class Machine:
     roll: Roll | None = None  # By which its mesh lets others in.
     given: Given = ()  # Who came with limits, as it knows.
     guest: bytes = b""  # The ticket of its own token with limits, until it has the newest secret.
+    root: bytes = b""  # The cluster that its token names, if it names one.
     forged: bytes = b""  # The roll that it writes, if it was left out and follows no rule.
     doomed: tuple[int, float] | None = None  # It loses power after so many effects, for so long.
     sees: dict[int, int] = field(default_factory=dict)  # Machine -> life that is connected.
@@ -277,7 +280,7 @@ def facts_of(
 
 def unpack(spec: MachineSpec, scenario: Scenario, strategy: Strategy, site: Site) -> Machine:
     """Return a machine as it is before its first boot."""
-    signer = signer_of(spec.index)
+    signer = signer_of(spec.index, scenario.edition)
     facts = facts_of(
         spec,
         scenario.bounds,
@@ -297,6 +300,7 @@ def unpack(spec: MachineSpec, scenario: Scenario, strategy: Strategy, site: Site
         facts=facts,
         disk=MemoryDisk(fsync=strategy.fsync),
         k3s=K3s(host, site),
+        edition=scenario.edition,
         rate=spec.rate,
         powered_at=spec.boots_at_s - 5.0,
         wall_offset_ms=spec.wall_offset_ms,
@@ -319,6 +323,7 @@ def boot_of(machine: Machine, bounds: Bounds, now: float, rng: Random) -> PeerSt
         forged=machine.forged,
         repair_after_s=machine.spec.repair_after_s,
         k3s_runs=machine.k3s.running,
+        root=machine.root,
     )
 
 

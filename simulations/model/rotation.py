@@ -13,7 +13,7 @@ import msgspec
 
 from ledger import NodeId
 from meshd.errors import MeshdError
-from meshd.events import Enrolled, FactsObserved
+from meshd.events import Enrolled, FactsObserved, TokenReplaced
 from meshd.node import Node, enrolment, without
 from roles.repair_view import Charter
 from roles.roll import ROLL, Records, Roll, marks_of, roll_in
@@ -22,6 +22,7 @@ from simulations.model.disaster import SeededFault, missing
 from simulations.model.faults import lose, wipe
 from simulations.model.hostile import INVENTED
 from simulations.model.machine import TOKENS, Machine, signer_of, ticket_of
+from simulations.model.spares import FIRST, Spares, old_tokens
 from simulations.model.world import World
 
 SPREAD_S = 120.0
@@ -47,6 +48,11 @@ CHANCES = {
     "no rule": 0.9,
     "thief is heard first": 0.7,
     "newcomer": 0.06,
+    "spares": 0.2,
+    "spares have another token than the first": 0.4,
+    "one spare hears a member": 0.4,
+    "spares hear a member late": 0.4,
+    "spares restart alone": 0.4,
 }
 """Of what may happen, where it can."""
 
@@ -165,6 +171,8 @@ class Rotations(SeededFault):
             self._restart()  # Its disk may hold the thief's roll, too.
         if chance("newcomer"):
             self._newcomer()
+        if chance("spares"):
+            self._spares()
 
     # Before.
 
@@ -327,6 +335,7 @@ class Rotations(SeededFault):
                 if other is not off:
                     world.network.cut_pair(off.spec.index, other.spec.index, _OFF_S)
             self._run(3.0)
+            world.handle(off, TokenReplaced())  # The thief has the old token, so it can say that.
             world.network.mend()
             world.links_changed()
         if self._served:
@@ -356,6 +365,24 @@ class Rotations(SeededFault):
         upgrade(world, machine)
         self._await_whole()
 
+    def _spares(self) -> None:
+        """Enough machines for a quorum come with an old token."""
+        tokens, kind = old_tokens(self._world.members.newest), FIRST
+        if self._chance("spares have another token than the first"):
+            kind = self._rng.choice([one for one in tokens if one != FIRST])
+        self._met(f"spares come with {kind}")
+
+        def happens(what: str) -> bool:
+            is_so = self._chance(what)
+            if is_so and kind == FIRST:
+                self._met(what)
+            return is_so
+
+        spares = Spares(self._world, self._running(), tokens[kind], self._rng)
+        spares.run(happens)
+        if spares.checkers.decided("done"):
+            self._met("spares form a cluster before they hear a member")
+
     # What is waited for.
 
     def _all_follow(self) -> bool:
@@ -363,14 +390,20 @@ class Rotations(SeededFault):
         return all(one.peer is not None and self._world.members.is_current(one) for one in members)
 
     def _is_alone(self, machine: Machine) -> bool:
-        """Whether it runs, and its only relays are the machine that is off and the stolen one."""
-        relaying, here = self._world.relaying, machine.spec.index
-        if not relaying.is_needed or self._off is None or machine.peer is None:
+        """Return whether it runs, and every path to a server needs the off or the stolen machine.
+
+        Only NATs count here. A machine that the others wrongly refuse is not excused.
+        """
+        if self._off is None or machine.peer is None:
             return False
-        servers = [one.spec.index for one in self._servers() if one in self._running()]
-        return bool(servers) and not any(
-            one == here or relaying.can_reach(here, one) for one in servers
-        )
+        joins = self._world.network.joins
+        rest = [one for one in self._members if one is not self._off]
+        reached = [one for one in self._servers() if one in rest]
+        for near in reached:  # It grows meanwhile.
+            reached += [
+                far for far in rest if far not in reached and joins(near.spec.index, far.spec.index)
+            ]
+        return bool(reached) and machine not in reached
 
     def _await_whole(self) -> None:
         for machine in self._world.machines:

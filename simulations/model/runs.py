@@ -14,6 +14,7 @@ import msgspec
 
 from ledger import decode_entry
 from meshd.node import Node
+from meshd.node.newcomer import AT_ONCE
 from roles import Bounds
 from simulations.model.checkers import Violation
 from simulations.model.disaster import Disaster, Repairs, missing
@@ -76,6 +77,7 @@ def start_node(boot: PeerStart, *, kind: type[Node] = Node) -> Peer:
         votes=boot.votes,
         repair_after_s=boot.repair_after_s,
         k3s_runs=boot.k3s_runs,
+        newcomer=replace(AT_ONCE, root=boot.root),
     )
 
 
@@ -229,9 +231,9 @@ def _died_while_forming(world: World) -> bool:
     """Whether DONE is decided, and the servers that it needs were lost while it was voted for.
 
     A vote for DONE that was cast is kept, whoever died since; then etcd has no majority, and only
-    an operator can decide what becomes of that.
+    an operator can decide what becomes of that. Servers that were lost after DONE are no excuse.
     """
-    lost = {machine.node for machine in world.machines if machine.lost}
+    lost = {machine.node for machine in world.machines if machine.lost_before_done}
     peers = [machine.peer for machine in world.machines if not machine.lost]
     formed = [peer.standing for peer in peers if isinstance(peer, Node) and peer.standing.formed]
     plan = formed[0].plan if formed else None

@@ -80,6 +80,7 @@ class Scenario:
     clones: bool = False  # Machines have hardware numbers in common.
     slow: bool = False  # Nothing is wrong but that all takes minutes.
     sparse: bool = False  # Each has links to its neighbours only, as in a large network.
+    edition: int = 0  # Of the machines' first keys: with another one they are other machines.
     chances: tuple[tuple[str, float], ...] = ()  # In place of those in `rotation.CHANCES`.
 
     def describe(self) -> str:

@@ -8,7 +8,7 @@ from __future__ import annotations
 from dataclasses import replace
 from typing import Any
 
-from ledger import Instant
+from ledger import Entry, Instant, Moment
 from meshd.events import Note
 from meshd.k3s.records import Held
 from meshd.node import enrolment as _enrolment
@@ -28,6 +28,7 @@ from roles import sites as _sites
 from roles import voters as _voters
 from roles.genesis import Generation
 from roles.lease import FormingLease
+from roles.limits import Limits
 from roles.paxos import journal as _journal
 from roles.paxos import log as _log
 from roles.paxos import messages as _records
@@ -53,7 +54,7 @@ from simulations.model import rotation as _rotation
 from simulations.model import world as _world
 from simulations.model.checkers import Checkers
 from simulations.model.holder import Holder, K3sDisk
-from simulations.model.machine import Strategy
+from simulations.model.machine import Peer, PeerStart, Strategy
 from simulations.model.mutants import MUTANTS
 from simulations.model.runs import start_node
 
@@ -272,6 +273,30 @@ def _follow_without_ticket(self: Rolls, _ticket: bytes = b"") -> Roll | None:
     return _honest_follow(self)
 
 
+_honest_learned, _honest_answer = _node.Node._learned, FormingLease._answer
+
+
+def _learn_own_refusal(self: _node.Node, entry: Entry, now: Moment) -> None:
+    if entry.author == self.me or not entry.key.endswith("/replaced"):
+        _honest_learned(self, entry, now)
+
+
+def _renew_for_anyone(self: FormingLease, ask: Any, now: Instant) -> list[Effect]:
+    before, self._voter.may_vote = self._voter.may_vote, True
+    effects = _honest_answer(self, ask, now)
+    self._voter.may_vote = before
+    return effects
+
+
+def _start_without_refusals(boot: PeerStart) -> Peer:
+    """As if refusals were in memory only: those on the disk mean nothing after a restart."""
+    was_refused = any(b"/replaced" in entry for entry in boot.entries)
+    node = start_node(boot)
+    if was_refused:
+        node._stop_voting = lambda _now: None
+    return node
+
+
 def _all_held_seats(**rules: Any) -> Any:
     return _honest_policy(**{**rules, "held_seat": lambda _node: True})
 
@@ -393,6 +418,15 @@ BROKEN = {
             _without("forgets-which-roll", (Rolls, "take", _take_no_memory)),
             _without("newcomers-follow-any-roll", (Rolls, "follow", _follow_without_ticket)),
             _without("listens-before-the-roll", (_world, "read_roll", lambda *_: (None, (), ()))),
+            _without("votes-with-a-replaced-token", (_node.Node, "_stop_voting", lambda *_: None)),
+            _without("renews-with-a-replaced-token", (FormingLease, "_answer", _renew_for_anyone)),
+            _without("keeps-the-refusal-to-itself", (_node.Node, "_learned", _learn_own_refusal)),
+            Strategy(name="forgets-the-refusal", start=_start_without_refusals),
+            Strategy(
+                name="tokens-name-no-cluster",
+                start=lambda boot: start_node(replace(boot, root=b"")),
+            ),
+            _without("limits-never-end", (Limits, "over", lambda *_: None)),
             _without("beside-an-older-meshd", (_enrolment, "_older", lambda _: ())),
             _without("two-at-once", (_enrolment, "refuse_at_once", lambda *_: None)),
             # Ways over relays.

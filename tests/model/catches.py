@@ -169,8 +169,19 @@ WHOLE, SEALED = "whole after rotations", "no secret for who is outside"
 SERVER = "left out", "a server, beside workers"
 MISLED = *SERVER, "off", "no rule", "thief is heard first"
 STRANGER = "left out", "off", "stranger", "thief is heard first"
+SECOND = "no second cluster of spares"
+OTHER_TOKENS = "spares", "spares have another token than the first"
 
 BY_ROTATION = {
+    "votes-with-a-replaced-token": (SECOND, ("spares",)),
+    "forgets-the-refusal": (SECOND, ("spares", "spares restart alone")),
+    "keeps-the-refusal-to-itself": (SECOND, ("spares", "one spare hears a member")),
+    "tokens-name-no-cluster": (SECOND, (*OTHER_TOKENS, "twice")),
+    "renews-with-a-replaced-token": (
+        "no vote with an old token",
+        ("spares", "spares hear a member late"),
+    ),
+    "limits-never-end": ("no spare gets in", OTHER_TOKENS),
     "roll-stays-in-etcd": (WHOLE, ("power fails", "before the ledger")),
     "thief-keeps-its-seat": (WHOLE, SERVER),
     "no-ticket": (WHOLE, ("newcomer",)),

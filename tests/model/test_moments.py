@@ -12,17 +12,21 @@ from simulations.model.world import World
 DECADES_MS = -30 * 365 * 24 * 3_600_000
 
 
-def test_a_clock_that_jumps_back_at_any_moment_between_started_and_k3s_starts_none() -> None:
+def test_a_clock_that_jumps_back_at_any_moment_between_claim_and_k3s_starts_none() -> None:
+    in_time = 0  # Moments at which the clock of the initialiser jumped before k3s was ordered.
     for hundredths in range(40):
         world = World(calm(Bounds.bounded(control_plane=1, nodes_max=3), 3), MESHD)
         world.faulty = False
-        while not world.checkers.decided("started"):
+        while not world.checkers.decided("claim"):
             world.timeline.run_until(world.timeline.now + 0.01)
         world.timeline.run_until(world.timeline.now + hundredths / 100)
-        for machine in world.machines:
-            if not machine.k3s.running:
-                world.set_clock(machine, DECADES_MS)
+        jumped = [machine for machine in world.machines if machine.k3s.disk.told is None]
+        for machine in jumped:
+            world.set_clock(machine, DECADES_MS)
         world.timeline.run_until(world.timeline.now + 5.0)  # The checkers see every start.
+        assert not any(machine.k3s.running for machine in jumped)
+        in_time += world.checkers.newest_seats[0] in [machine.node for machine in jumped]
+    assert 0 < in_time < 40, "the moments must lie on both sides of the start of k3s"
 
 
 @pytest.mark.parametrize("seed", [6616, 7445, 18750, 19134])

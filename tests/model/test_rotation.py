@@ -9,6 +9,7 @@ from statistics import mean
 import msgspec
 import pytest
 
+from meshd.events import TokenReplaced
 from meshd.node import Node
 from roles import Bounds
 from simulations.model.disaster import missing
@@ -39,6 +40,19 @@ def test_a_cluster_whose_token_is_never_replaced_notices_nothing() -> None:
         keys = {key for _, key in node.replica.entries}
         assert not [key for key in keys if key.startswith("keyring/") or key.endswith("/roll")]
         assert (node.roll, machine.roll, machine.facts.ticket) == (None, None, b"")
+
+
+def test_a_false_refusal_does_members_no_harm_even_before_they_know_the_cluster() -> None:
+    scenario = rotation_of(1)
+    *others, last = scenario.machines
+    world = World(replace(scenario, machines=(*others, replace(last, boots_at_s=1e8))), MESHD)
+    world.timeline.run_until(60.0)
+    world.boot(world.machines[-1])
+    for machine in world.machines:
+        world.handle(machine, TokenReplaced())
+    world.timeline.run_until(120.0)
+    assert not any(missing(world))
+    assert "MESH-3347" not in {item.code for one in world.machines for item in one.peer.health}
 
 
 def test_each_replacement_has_a_line_of_its_own(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -102,6 +116,9 @@ def test_a_newcomer_pays_next_to_nothing_for_a_token_that_was_replaced() -> None
         (("left out", "twice", "off", "stranger", "thief is heard first"), "a stranger comes"),
         (("cut", "cut for meshd alone", "two at once", "twice"), "the network is cut"),
         (("left out", "power fails", "before the ledger"), "the power fails between"),
+        (("spares", "one spare hears a member", "spares restart alone"), "with the first token"),
+        (("spares", "spares hear a member late"), "spares hear a member late"),
+        (("spares", "spares have another token than the first", "twice"), "spares come with"),
     ],
 )
 def test_members_stay_and_nobody_else_does(happens: tuple[str, ...], met: str) -> None:
