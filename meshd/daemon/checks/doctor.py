@@ -60,7 +60,7 @@ LOOK_S = 2.0
 NO_ROOT = "only root may see it: run it with sudo"
 NO_SETTINGS = "the configuration has to be right first"
 NO_DAEMON = "only the daemon knows it"
-NOT_PROBED = "it is not probed: it is off, is not k3s' own, or no server reports on it"
+NOT_PROBED = "it is not probed in this cluster: see the checks in docs/reference/status.md"
 
 _APPLICATION_CHECKS = {
     "pod_network": "pod network",
