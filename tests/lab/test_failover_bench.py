@@ -9,8 +9,9 @@ import threading
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from itertools import takewhile
 from pathlib import Path
+from socketserver import StreamRequestHandler, TCPServer
 from xml.etree import ElementTree as ET
 
 import pytest
@@ -74,19 +75,19 @@ def test_a_broken_promise_is_a_violation(copies: int, touched: tuple[str, ...]) 
     assert results.find_violations(1, ()) == ()
 
 
-class Pages(BaseHTTPRequestHandler):
+class Pages(StreamRequestHandler):
     """Answers with the status that the path names."""
 
-    def do_GET(self) -> None:
-        self.send_response_only(int(self.path[1:]))
-        self.end_headers()
+    def handle(self) -> None:
+        first, *_ = takewhile(bytes.strip, self.rfile)
+        self.wfile.write(b"HTTP/1.0 %s Status\r\n\r\n" % first.split()[1][1:])
 
 
 @pytest.mark.lab
 def test_the_client_counts_errors_and_refusals_as_failures(bench: Bench) -> None:
     lan = NAMESPACES / bench.up(nodes=1, boots=False).places.lan
     with inside_network(lan):
-        server = HTTPServer(("127.0.0.1", 80), Pages)
+        server = TCPServer(("127.0.0.1", 80), Pages)
     threading.Thread(target=server.serve_forever, daemon=True).start()
     with Client(lan, "127.0.0.1", {"good": "/200"}) as good:
         with server, Client(lan, "127.0.0.1", {"bad": "/503"}) as bad:
