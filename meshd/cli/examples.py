@@ -103,7 +103,6 @@ _EXAMPLES = {
     """,
     "meshd demo bench": """
         meshd demo bench --quick
-        meshd demo bench --nodes 10 --part idle
         meshd demo bench --k3s /usr/local/bin/k3s --runs 1
         meshd demo bench --k3s /usr/local/bin/k3s --failover --scenario leader
     """,
