@@ -144,8 +144,9 @@ def _measure(
         recovered = _observe(client, trial.began, plan)
         ended, loads = time.monotonic() - TIMEOUT_S, (load, os.getloadavg()[0])
         after = retry(checklist, "the pods", partial(_versions, cluster))
-        recovery.boot_all(lab)
+        was_rebooted = recovery.boot_all(lab)
         recovery.wait_for_cluster(cluster, checklist)
+    afterwards = {} if was_rebooted else client.outages(ended)  # That outage is ours.
     touched = tuple(pod for pod, version in before.items() if after.get(pod) != version)
     return Result(
         scenario=name,
@@ -157,7 +158,7 @@ def _measure(
         outages=client.outages(trial.began, ended),
         recovered=recovered,
         observed_s=round(ended - trial.began, 2),
-        return_failed_s={app: one.failed_s for app, one in client.outages(ended).items()},
+        return_failed_s={app: one.failed_s for app, one in afterwards.items()},
         pods_touched=touched,
         stateful_copies=watch.most,
         load=loads,

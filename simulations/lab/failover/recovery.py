@@ -10,6 +10,7 @@ from simulations.lab import cloudconfig, glance, witness
 from simulations.lab.failover import shop
 from simulations.lab.failover.cluster import Cluster
 from simulations.lab.failover.polling import wait
+from simulations.lab.inside import init_of
 from simulations.lab.laboratory import Laboratory
 from simulations.lab.power import send_signal
 from simulations.lab.progress import Checklist
@@ -30,13 +31,18 @@ def wait_for_cluster(cluster: Cluster, checklist: Checklist) -> None:
     wait(checklist, "all pods to be ready", partial(shop.has_settled, cluster))
 
 
-def boot_all(lab: Laboratory) -> None:
-    """Boot the machines that are off, and reboot those that run k3s without meshd."""
-    for node in lab.nodes():
-        if witness.recorded(node, "running.json") is None and witness.daemon_of(node) is None:
-            lab.kill(node.name)
+def boot_all(lab: Laboratory) -> bool:
+    """Boot the machines that are off, and reboot those without meshd; return true if any was."""
+    bare = [
+        node
+        for node in filter(init_of, lab.nodes())
+        if witness.recorded(node, "running.json") is None and witness.daemon_of(node) is None
+    ]
+    for node in bare:
+        lab.kill(node.name)
     for node in lab.nodes():
         lab.start(node.name)
+    return bool(bare)
 
 
 def restart_daemons(lab: Laboratory, checklist: Checklist) -> None:
