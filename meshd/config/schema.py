@@ -332,7 +332,7 @@ class Settings:
     failover: values.Failover = setting(
         "p2p.meshd.failover_after",
         values.failover,
-        "How long a machine may be down before its pods without state are moved. With never, it is "
+        "How long a machine may be down before its stateless pods are evicted. With never, it is "
         "only taken out of its Services. With off, meshd leaves all that to Kubernetes, and adds "
         "no second CoreDNS or Traefik.",
         default=values.Failover(),

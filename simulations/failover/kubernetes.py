@@ -135,9 +135,9 @@ class Kubernetes:
         for node in filter(network.has_api, network.hosts):
             self._run_pods(node)
         if self.leader_runs and network.has_quorum(self.leader):
-            for node in self.api.items(NODES):
-                if is_ready(node) and node["spec"].get("taints"):
-                    self.api.put(f"{NODES}/{node['metadata']['name']}", node | {"spec": {}})
+            for thing in self.api.items(NODES):
+                if is_ready(thing) and thing["spec"].get("taints"):
+                    self.api.put(f"{NODES}/{thing['metadata']['name']}", thing | {"spec": {}})
             for name in WORKLOADS:
                 self._reconcile(name)
 

@@ -65,7 +65,7 @@ def test_a_firewall_that_keeps_k3s_out_is_named_and_its_command_opens_it(bench: 
     bench.wait_until(
         "another to say it", lambda: f"run this on {first}, write" in str(fixes(built, "MESH-3320"))
     )
-    closed = re.compile(rf"of {first} (is|are) closed from")  # One port is, or several are.
+    closed = re.compile(rf"of {first} (is|are) closed to")  # One port is, or several are.
 
     def waits() -> str:
         return str([status["node"]["waiting_for"] for status in statuses(built)])

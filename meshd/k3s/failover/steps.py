@@ -99,14 +99,14 @@ class OutageSteps:
             await self._announce_hold("its kubelet still renews its Lease")
             return False
         elif eviction.deleted or (eviction.pinned and self._outage.rank == 0):
-            text = f"moved off {name}: {_join(eviction.deleted) or 'no pod'}"
+            text = f"evicted from {name}: {_join(eviction.deleted) or 'no pod'}"
             text += f"; left to Kubernetes: {_join(eviction.pinned)}" if eviction.pinned else ""
             await self._announce("pods_evicted", text)
         return True
 
     async def _announce_hold(self, why: str) -> None:
         if self._outage.rank == 0 and self._is_new(why):
-            text = f"meshd does not move the pods on {self._machine.name}: {why}"
+            text = f"meshd does not evict the pods on {self._machine.name}: {why}"
             await self._announce("failover_held", text)
 
     def _is_new(self, message: str) -> bool:
