@@ -18,11 +18,12 @@ from cryptography import x509
 from simulations.lab.inside import init_of
 from simulations.lab.laboratory import Laboratory
 from simulations.lab.places import NodePlaces
+from simulations.lab.user import Writer, user_of
 from simulations.standin import pki
 from simulations.standin.layout import Layout
 from tests.lab.conftest import Bench
 from tests.lab.real_k3s import patient
-from tests.lab.test_repair import LIMIT_S, Writer, ready, serve, voters
+from tests.lab.test_repair import LIMIT_S, ready, serve, voters
 
 pytestmark = [pytest.mark.lab, pytest.mark.lab_long]
 
@@ -151,7 +152,7 @@ def test_certificates_settings_and_versions_are_taken_up_in_turn(
     bench.wait_until_complete(built)
     names = voters(built)
     servers = [built.node(name) for name in sorted(names)]
-    writer = Writer(built)
+    writer = Writer(user_of(built))
     writer.start()
 
     def are_back() -> bool:
@@ -200,7 +201,7 @@ def test_certificates_settings_and_versions_are_taken_up_in_turn(
         writer.stop()
     assert len({one.uid for one in bench.clusters()}) == 1
     assert writer.taken
-    assert writer.lost() == []
+    assert writer.complaints(bench.clusters()) == []
 
 
 def test_the_virtual_address_changes_goes_and_comes_with_all_servers_files(
