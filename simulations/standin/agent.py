@@ -213,8 +213,24 @@ class _Kubelet:
         answer = await self._ask("PUT", f"{_LEASES}/{facts.name}", fields)
         if answer is not None and answer.status == 404:
             answer = await self._ask("POST", _LEASES, fields)
+        is_renewed = answer is not None and answer.status in {200, 201}
+        if is_renewed:
+            await self._restore_ready(facts.name)
         self._client.close()
-        return answer is not None and answer.status in {200, 201}
+        return is_renewed
+
+    async def _restore_ready(self, name: str) -> None:
+        """Undo a mark as unreachable, as the kubelet and the node lifecycle controller do."""
+        answer = await self._ask("GET", f"{_NODES}/{name}", {})
+        if answer is None or answer.status != 200:
+            return
+        node = answer.json()
+        ready = with_condition(node, "Ready", "True", "KubeletReady", "the stand-in reports")
+        taints = node.get("spec", {}).get("taints") or []
+        kept = [one for one in taints if one["key"] != "node.kubernetes.io/unreachable"]
+        if ready is not node or kept != taints:
+            patch = {"spec": {"taints": kept}, "status": ready["status"]}
+            await self._ask("PATCH", f"{_NODES}/{name}", patch)
 
     async def _ask(self, method: str, path: str, fields: Mapping[str, Any]) -> Answer | None:
         try:
