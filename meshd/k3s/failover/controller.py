@@ -25,6 +25,7 @@ from meshd.k3s.cluster_api import ClusterApi
 from meshd.k3s.failover import replicas
 from meshd.k3s.failover.actions import Machine
 from meshd.k3s.failover.client import ApiError, KubeClient
+from meshd.k3s.failover.conntrack import delete_unanswered
 from meshd.k3s.failover.detector import PROBE_TIMEOUT_S, ClusterView
 from meshd.k3s.failover.rule import FailoverRule, Outage, Step
 from meshd.k3s.failover.sockets import abort_connections
@@ -39,6 +40,7 @@ SECOND_PROBE_AFTER_S = 0.25
 POLL_S, SLOW_POLL_S = 0.1, 2.0
 ABORT_INTERVAL_S = 0.25
 ABORT_FOR_S = 15.0  # k3s dials a dead server again until it has left the API's endpoints.
+CONNTRACK_INTERVAL_S = 1.0
 REPLICAS_INTERVAL_S, REPLICAS_INTERVAL_MAX_S = 2.0, 600.0
 
 _LOG: structlog.typing.FilteringBoundLogger = structlog.get_logger()
@@ -107,6 +109,7 @@ class FailoverController:
     ) -> None:
         self._take_over_vip = take_over_vip
         self._rule = FailoverRule(settings.evict_after_s)
+        self._evict_after_s = settings.evict_after_s or 0.0
         self._daemon, self._events, self._paths = daemon, events, paths
         self._wakeup = trio.Event()
         self._view = ClusterView(me=daemon.node.me)
@@ -174,6 +177,7 @@ class FailoverController:
                 )
                 steps = OutageSteps(self._rule, outage, machine, context)
                 nursery.start_soon(self._record, "failover_started", steps.reason)
+                nursery.start_soon(_delete_stale_conntrack, self._evict_after_s + ELECTION_S)
                 if machine.is_server and not outage.is_planned:
                     nursery.start_soon(_abort_connections, machine.address)
                     nursery.start_soon(self._take_over_vip, machine.node_name)
@@ -235,3 +239,15 @@ async def _abort_connections(address: str) -> None:
                 _LOG.info("connections_not_aborted", text=f"to {address}: {error}")
                 return
             await trio.sleep(ABORT_INTERVAL_S)
+
+
+async def _delete_stale_conntrack(for_s: float) -> None:
+    unanswered: frozenset[bytes] = frozenset()
+    with trio.move_on_after(for_s):
+        while True:
+            try:
+                unanswered = await trio.to_thread.run_sync(delete_unanswered, unanswered)
+            except OSError as error:
+                _LOG.info("conntrack_not_cleared", text=str(error))
+                return
+            await trio.sleep(CONNTRACK_INTERVAL_S)

@@ -1,0 +1,62 @@
+"""Requests to the kernel, and the attributes in its answers (netlink(7))."""
+
+from __future__ import annotations
+
+import os
+import socket
+import struct
+from collections.abc import Iterator
+
+ACK, DUMP = 0x4, 0x300
+_REQUEST, _ERROR, _DONE = 0x1, 2, 3
+_TYPE_MASK = 0x3FFF
+_HEADER = struct.Struct("=IHHII")
+_ATTRIBUTE = struct.Struct("=HH")
+
+
+def open_netlink(protocol: int) -> socket.socket:
+    """Return a socket to that part of the kernel."""
+    netlink = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW, protocol)
+    netlink.settimeout(1.0)
+    return netlink
+
+
+def exchange(netlink: socket.socket, kind: int, flags: int, body: bytes) -> Iterator[bytes]:
+    """Send a request with the flag `ACK` or `DUMP`, and yield the messages of its answer.
+
+    Raises:
+        OSError: the kernel refuses.
+    """
+    netlink.send(_HEADER.pack(_HEADER.size + len(body), kind, _REQUEST | flags, 0, 0) + body)
+    while True:
+        received, offset = netlink.recv(1 << 16), 0
+        while offset < len(received):
+            length, answer, *_ = _HEADER.unpack_from(received, offset)
+            payload = received[offset + _HEADER.size : offset + length]
+            if answer in (_ERROR, _DONE):
+                (number,) = struct.unpack_from("=i", payload)
+                if number < 0:
+                    raise OSError(-number, os.strerror(-number))
+                return
+            yield payload
+            offset += _aligned(length)
+
+
+def attribute(kind: int, value: bytes) -> bytes:
+    """Return an attribute as it is sent."""
+    length = _ATTRIBUTE.size + len(value)
+    return (_ATTRIBUTE.pack(length, kind) + value).ljust(_aligned(length), b"\0")
+
+
+def attributes(packed: bytes) -> dict[int, bytes]:
+    """Return the values of attributes by their types."""
+    found, offset = {}, 0
+    while offset < len(packed):
+        length, kind = _ATTRIBUTE.unpack_from(packed, offset)
+        found[kind & _TYPE_MASK] = packed[offset + _ATTRIBUTE.size : offset + length]
+        offset += _aligned(length)
+    return found
+
+
+def _aligned(length: int) -> int:
+    return (length + 3) & ~3
