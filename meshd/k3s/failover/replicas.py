@@ -77,7 +77,10 @@ async def scale_traefik(api: KubeClient, *, prefer_servers: bool) -> bool:
 def traefik_config(*, prefer_servers: bool) -> Json:
     """Return the HelmChartConfig for two Traefiks that notice a dead API server in seconds."""
     values: Json = {
-        "deployment": {"replicas": 2},
+        # Traefik's /ping answers before it has read any route, as after a boot, and all else is
+        # 404 then. This path is itself a route. Charts without these values ignore them.
+        "deployment": {"replicas": 2, "readinessPath": "/routes-loaded"},
+        "ingressRoute": {"healthcheck": {"enabled": True, "matchRule": "Path(`/routes-loaded`)"}},
         # A dead Node still counts here, so two replicas never end up on the one survivor.
         "topologySpreadConstraints": [
             {
@@ -151,7 +154,7 @@ def _is_bundled(chart: Json) -> bool:
         keys = {*values, *(f"deployment.{key}" for key in values.get("deployment") or ())}
     except (yaml.YAMLError, TypeError, AttributeError):
         return False
-    ours = {"affinity", "env", "readinessProbe", "topologySpreadConstraints"}
+    ours = {"affinity", "env", "ingressRoute", "readinessProbe", "topologySpreadConstraints"}
     ours |= {"deployment.replicas", "deployment.kind", "autoscaling", "persistence"}
     is_set = ours & (keys | set(spec.get("set") or ()))
     return str(spec.get("chart")).startswith(_BUNDLED_CHART) and not is_set

@@ -71,7 +71,7 @@ async def test_traefik_gets_a_config_once_so_that_a_user_can_delete_it():
     api, client = cluster({CHART: {"spec": {"chart": BUNDLED, "valuesContent": "image: {}"}}})
     assert await replicas.scale_traefik(client, prefer_servers=True)
     values = yaml.safe_load(api.get(CONFIG)["spec"]["valuesContent"])
-    assert (values["deployment"], "affinity" in values) == ({"replicas": 2}, True)
+    assert (values["deployment"]["replicas"], "affinity" in values) == (2, True)
     api.remove(CONFIG)
     assert not await replicas.scale_traefik(client, prefer_servers=True)
     assert api.get(CONFIG) is None
