@@ -334,8 +334,9 @@ def _succession(
     elif math.isinf(after_s):
         text = f"no other machine takes the place of {names}: p2p.meshd.repair_after is 0s"
     else:
-        text = f"the place of {names} goes to {' and '.join(takers)}: Kubernetes needs a minute to "
-        text += f"miss {'it' if len(gone) == 1 else 'them'}, and meshd waits {length(after_s)} more"
+        text = f"the place of {names} goes to {' and '.join(takers)}: Kubernetes needs up to a "
+        text += f"minute to miss {'it' if len(gone) == 1 else 'them'}, "
+        text += f"and meshd waits {length(after_s)} more"
     return ForecastLine(subject="seats", text=text)
 
 

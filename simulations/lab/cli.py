@@ -314,9 +314,11 @@ def bench(
     if faults["failover"]:
         return failover.run(_places(), faults, k3s=k3s, images=images, runs=runs, output=output)
     if k3s is not None and parts not in (("slow",), ("theft",)):
-        from simulations.lab import formation
+        from simulations.lab import formation, pods
+        from simulations.lab.images import missing_for_stock
 
-        wanted = Wanted(nodes=4, k3s=k3s, images=images, boots=False)
+        stock = not missing_for_stock(pods.image_folder(k3s, images))
+        wanted = Wanted(nodes=4, k3s=k3s, images=images, boots=False, stock=stock)
         return formation.run(_places(), wanted, runs, output)
     effort = replace(measurements.QUICK if quick else measurements.Effort(), k3s=k3s)
     if sizes:

@@ -72,7 +72,9 @@ def measure(
 def _form(built: Laboratory, way: Way) -> Times:
     programs: Mapping[str, tuple[str, ...]] = {}
     if way != "meshd":
-        programs = commands(built.nodes(), built.places.binaries / "k3s")
+        programs = commands(
+            built.nodes(), built.places.binaries / "k3s", stock=built.known.is_stock
+        )
         _lay_kube_vip(built.node("n1"))
     begun = time.monotonic()
     for name in built.known.names():
@@ -185,20 +187,25 @@ def _answer(server: Server, path: str) -> Json | None:
         return None
 
 
-def commands(nodes: Sequence[NodePlaces], binary: Path) -> dict[str, tuple[str, ...]]:
+def commands(
+    nodes: Sequence[NodePlaces], binary: Path, *, stock: bool = False
+) -> dict[str, tuple[str, ...]]:
     """Return what an operator would type on each node: the first begins, two join, others work."""
     password, agents = secrets.token_hex(16), secrets.token_hex(16)
     first = nodes[0]
     joins = ("--server", f"https://{first.address}:6443")
+    server_args, agent_args = (
+        ((), ()) if stock else (cloudconfig.SERVER_ARGS, cloudconfig.AGENT_ARGS)
+    )
     found = {}
     for number, node in enumerate(nodes):
         own = ("--node-name", node.name, "--node-ip", node.address)
         if number < _SERVERS:
             start = ("--cluster-init",) if node == first else joins
             tokens = ("--token", password, "--agent-token", agents, "--tls-san", first.places.vip)
-            found[node.name] = ("server", *start, *tokens, *own, *cloudconfig.SERVER_ARGS)
+            found[node.name] = ("server", *start, *tokens, *own, *server_args)
         else:
-            found[node.name] = ("agent", *joins, "--token", agents, *own, *cloudconfig.AGENT_ARGS)
+            found[node.name] = ("agent", *joins, "--token", agents, *own, *agent_args)
     return {name: (str(binary), *arguments) for name, arguments in found.items()}
 
 

@@ -57,7 +57,8 @@ def test_three_sites_survive_the_loss_of_each() -> None:
 
 def test_a_server_is_replaced_sooner_than_a_site() -> None:
     world = homes("aabc")
-    said = "the place of {} goes to n2: Kubernetes needs a minute to miss it, and meshd waits {}"
+    said = "the place of {} goes to n2: Kubernetes needs up to a minute to miss it, "
+    said += "and meshd waits {}"
     assert changes(foretold(world, 0, by=2))["seats"] == said.format("n1", "10 minutes more")
     assert changes(foretold(world, 3))["seats"] == said.format("n4", "1 hour more")
 
