@@ -108,7 +108,7 @@ class NodeFailover:
             False if it holds one that it may not have given up yet.
         """
         is_done = True
-        for name in _LEADER_LEASES:
+        for name in _LEADER_LEASES if self._machine.is_server else ():
             path = _LEASES.format("kube-system", name)
             lease = await self._api.get(path)
             if lease is None or lease != self._leases.get(path) or not self._holds(lease["spec"]):

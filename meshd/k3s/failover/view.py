@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import hashlib
+from functools import lru_cache
+
+from ledger import NodeId, public_key_of
 from meshd.k3s.failover.actions import Machine
 from meshd.k3s.failover.detector import ClusterView, Peer
 from meshd.node import Directory, Known, Node
@@ -19,6 +23,7 @@ def build_view(node: Node) -> ClusterView:
         known
         for known in directory.others()
         if known.node_ip and known.k3s_in(plan) and not known.leaves
+        if known.facts and known.facts.node_name.endswith(_name_suffix(known.node))
         if known.node in present or known.node_ip not in in_use  # Else a probe reaches another one.
     ]
     return ClusterView(
@@ -28,6 +33,12 @@ def build_view(node: Node) -> ClusterView:
         on_overlay=node.facts.overlay is not None,
         is_full_mesh=len(directory) <= ALL_LINKED_UP_TO,
     )
+
+
+@lru_cache(maxsize=1024)
+def _name_suffix(node: NodeId) -> str:
+    """Return how the name of its Node ends (`meshd.identity`), so that it speaks for no other."""
+    return f"-{hashlib.sha256(public_key_of(node)).hexdigest()[:8]}"
 
 
 def _peer_of(directory: Directory, known: Known) -> Peer:

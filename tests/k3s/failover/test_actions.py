@@ -1,5 +1,7 @@
 """The writes of a failover, in the cases that the simulator's cluster does not have."""
 
+from dataclasses import replace
+
 import pytest
 
 from meshd.k3s.failover.actions import Machine, NodeFailover
@@ -24,13 +26,13 @@ DEAD = Machine(
 )
 
 
-def failover(api, deleted_keys=None):
+def failover(api, deleted_keys=None, machine=DEAD):
     async def delete_key(key):
         deleted_keys.append(key)
         return True
 
     return NodeFailover(
-        DEAD, KubeClient(api.request), delete_key=delete_key, wall_ms=lambda: 60_000
+        machine, KubeClient(api.request), delete_key=delete_key, wall_ms=lambda: 60_000
     )
 
 
@@ -126,3 +128,13 @@ async def test_a_write_never_overwrites_what_was_written_since_the_read():
     api.put(path, node)
     with pytest.raises(ApiError):
         await client.patch(path, read, {"spec": {"taints": []}})
+
+
+async def test_a_worker_cannot_have_a_lease_released_by_taking_the_hostname_of_a_server():
+    api = ApiServer()
+    spec = {"holderIdentity": "box_1", "leaseDurationSeconds": 15, "renewTime": "1970-01-01T00:00Z"}
+    api.put(LEADER_LEASE, {"spec": spec})
+    actions = failover(api, machine=replace(DEAD, is_server=False))
+    await actions.remove_endpoints({DEAD.node_name})
+    await actions.release_leases(has_exited=True)
+    assert api.get(LEADER_LEASE)["spec"]["holderIdentity"] == "box_1"
