@@ -173,7 +173,7 @@ def execute(node: str, command: tuple[str, ...]) -> None:
 @demo.command()
 @click.argument("node")
 def kill(node: str) -> None:
-    """Cut a machine's power: it falls silent at once, and only its disk stays."""
+    """Cut a machine's power: only its disk survives."""
     ran = Laboratory.load(_places()).kill(node)
     click.echo(f"{node} is dead" if ran else f"{node} was down already")
 
