@@ -147,6 +147,9 @@ def test_an_application_on_stock_k3s_survives_a_dead_worker(bench: Bench, tmp_pa
     real = real_k3s()
     if missing := images.missing_for_stock(pods.image_folder(real["k3s"], real["images"])):
         pytest.skip(f"there is no image of {missing}")
+    refused = bench.demo("bench", "--failover")
+    assert "MESH-8022" in refused.err
+    assert "--reuse" in refused.err.partition("fix:")[2]  # Which is done below.
     bench.wait_until_complete(bench.up(nodes=4, stock=True, **real))
     bench.may_exit = {"n1", "n2", "n3", "n4"}  # The benchmark restarts the daemons.
     output = tmp_path / "failover.json"
