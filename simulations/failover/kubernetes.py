@@ -71,6 +71,7 @@ class Kubernetes:
         """The workload of each running pod, by machine and pod."""
         for node in network().hosts:
             self.api.put(f"{NODES}/{node}", {"spec": {}, "status": objects.ready("True")})
+            self._write_lease(f"{NODE_LEASES}/{node}", {})
             clock.every(rng.uniform(0, KUBELET_S), KUBELET_S, partial(self._report, node))
         for name, workload in WORKLOADS.items():
             self.api.put(f"{SERVICES}/{name}", {"spec": {}})
@@ -100,12 +101,12 @@ class Kubernetes:
     def _lead(self, server: NodeId) -> None:
         self.leader, self._renewed_at = server, self._clock.now
         spec = {"holderIdentity": f"{server}_uuid", "leaseDurationSeconds": LEASE_S}
-        renewed = datetime.fromtimestamp(self._clock.now, UTC).isoformat()
-        self._write_lease(LEADER_LEASE, spec | {"renewTime": renewed})
+        self._write_lease(LEADER_LEASE, spec)
 
     def _write_lease(self, path: str, spec: Json) -> None:
         was_due, self._is_sync_due = self._is_sync_due, True  # No controller watches Leases.
-        self.api.put(path, {"spec": spec})
+        renewed = datetime.fromtimestamp(self._clock.now, UTC).isoformat()
+        self.api.put(path, {"spec": spec | {"renewTime": renewed}})
         self._is_sync_due = was_due
 
     def _elect(self) -> None:

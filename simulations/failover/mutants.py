@@ -15,7 +15,6 @@ from simulations.failover.scenarios import run_seed
 
 Patch = tuple[object, str, object]
 _call, _end_probe = KubeClient.call, detector.Detector.end_probe
-_evict_pods = actions.NodeFailover.evict_pods
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +50,8 @@ def _all_pods(slices: Iterable[Json], node_name: str, _down: Collection[str]) ->
     return {pod_name_of(each) for each in endpoints if each["nodeName"] == node_name}
 
 
-async def _ignore_kubelet(one: actions.NodeFailover) -> actions.Eviction | None:
-    return await _evict_pods(one) or await _evict_pods(one)
+async def _ignore_kubelet(_: actions.NodeFailover) -> bool:
+    return True
 
 
 async def _say_nothing(*_: object) -> None:
@@ -92,7 +91,7 @@ MUTANTS = {
         Rule.FLAPPING_NOT_EMPTIED, ((rule, "FLAPPING_WINDOW_S", 0.0),)
     ),
     "ignores a live kubelet": Mutant(
-        Rule.KUBELET_ALIVE, ((actions.NodeFailover, "evict_pods", _ignore_kubelet),)
+        Rule.KUBELET_ALIVE, ((actions.NodeFailover, "is_kubelet_silent", _ignore_kubelet),)
     ),
     "records no event": Mutant(
         Rule.STEPS_ARE_EVENTS, ((steps.OutageSteps, "_announce", _say_nothing),)

@@ -115,8 +115,7 @@ def partial_partition(world: World, victim: NodeId) -> None:
     cut = world.rng.sample(servers, world.rng.randint(1, len(servers) - 1))
     world.block(*((worker, server) for server in cut))
     _wait(world, 40)
-    if (world.shape.evict_after_s or 10) >= 10:  # A kubelet reports every 10 s.
-        _expect(Rule.KUBELET_ALIVE, holds=not _deletions(world))
+    _expect(Rule.KUBELET_ALIVE, holds=not _deletions(world))
 
 
 def reboot(world: World, victim: NodeId) -> None:

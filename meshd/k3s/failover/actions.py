@@ -33,6 +33,8 @@ _DEFAULT_LEASE_S = 15  # A user who chose a longer Lease has a holder that waits
 GIVES_UP_S = 12.0
 """After its last renewal, a holder has exited: Kubernetes' retry period and renew deadline."""
 
+KUBELET_RENEWS_S = 11.0  # A kubelet renews its Lease every 10 s, with a jitter of 4 %.
+
 _REASON = "MeshdFailover"
 
 
@@ -74,7 +76,9 @@ class NodeFailover:
         self._delete_key, self._wall_ms = delete_key, wall_ms
         self._node_lease = _LEASES.format("kube-node-lease", machine.node_name)
         self._leases: dict[str, Json | None] = {}  # By path, as first read during this outage.
+        self._read_ms = 0  # When the kubelet's Lease was last found changed.
         self._deleted: set[str] = set()
+        self.has_kubelet_renewed = False
         self.removed: set[str] = set()
         """The pods, as namespace/name, that this server took out of their Services."""
         self.released: set[str] = set()
@@ -97,6 +101,7 @@ class NodeFailover:
         leaders = (_LEASES.format("kube-system", name) for name in _LEADER_LEASES)
         for path in (self._node_lease, *leaders):
             self._leases[path] = await self._api.get(path)
+        self._read_ms = self._wall_ms()
 
     async def release_leases(self, *, has_exited: bool) -> bool:
         """Release the leader Leases that the machine has stopped renewing.
@@ -113,8 +118,7 @@ class NodeFailover:
             lease = await self._api.get(path)
             if lease is None or lease != self._leases.get(path) or not self._holds(lease["spec"]):
                 continue
-            renewed = datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp()
-            if has_exited or self._wall_ms() / 1000 - renewed >= GIVES_UP_S:
+            if has_exited or self._age_s(lease) >= GIVES_UP_S:
                 self.released.add(name)
                 # As client-go's leader election releases a Lease.
                 free = {"spec": {"holderIdentity": "", "leaseDurationSeconds": 1}}
@@ -128,12 +132,24 @@ class NodeFailover:
         is_default = lease.get("leaseDurationSeconds") == _DEFAULT_LEASE_S and "renewTime" in lease
         return is_default and _short(holder) == _short(self._machine.hostname)
 
-    async def evict_pods(self) -> Eviction | None:
-        """Mark the Node unreachable and delete its movable pods; None if its kubelet is alive."""
+    async def is_kubelet_silent(self) -> bool:
+        """Return whether the kubelet has missed a renewal of its Lease."""
         lease = await self._api.get(self._node_lease)
-        before, self._leases[self._node_lease] = self._leases.get(self._node_lease), lease
-        if lease != before:
-            return None
+        if lease != self._leases.get(self._node_lease):
+            self._leases[self._node_lease], self._read_ms = lease, self._wall_ms()
+            self.has_kubelet_renewed = True
+            return False
+        if lease is None or "renewTime" not in lease["spec"]:
+            return True
+        unchanged_s = (self._wall_ms() - self._read_ms) / 1000  # Its clock may be ahead of ours.
+        return max(self._age_s(lease), unchanged_s) >= KUBELET_RENEWS_S
+
+    def _age_s(self, lease: Json) -> float:
+        renewed = datetime.fromisoformat(lease["spec"]["renewTime"])
+        return self._wall_ms() / 1000 - renewed.timestamp()
+
+    async def evict_pods(self) -> Eviction:
+        """Mark the Node unreachable, and delete its movable pods."""
         pods = await self._list_pods()
         # Kubernetes marks the pods only when it changes the Node's condition itself.
         for pod in filter(is_ready, pods):

@@ -15,7 +15,7 @@ RETRY_S, SLOW_RETRY_S = 0.25, 5.0
 ELECTION_S = 30.0
 """For this long a failed step is retried quickly, as etcd may be electing a leader."""
 
-KUBELET_RENEWS_S = 11.0  # A kubelet renews its Lease every 10 s.
+EVICT_RETRY_S = 1.0
 NAMES_MAX = 5
 
 _HOLDS = {
@@ -70,7 +70,7 @@ class OutageSteps:
                 if await self._take(step):
                     outage.completed[step] = now()
                 else:
-                    pause_s = KUBELET_RENEWS_S if step is Step.EVICT_PODS else RETRY_S
+                    pause_s = EVICT_RETRY_S if step is Step.EVICT_PODS else RETRY_S
                     outage.retry_at[step] = now() + pause_s
             except ApiError as error:
                 is_early = now() - outage.since < ELECTION_S
@@ -95,10 +95,13 @@ class OutageSteps:
             if released := sorted(actions.released):
                 text = f"the Leases of {name} are released for another server: {_join(released)}"
                 await self._announce("leases_released", text)
-        elif (eviction := await actions.evict_pods()) is None:
-            await self._announce_hold("its kubelet still renews its Lease")
+        elif not (self._outage.is_planned or await actions.is_kubelet_silent()):
+            if actions.has_kubelet_renewed:
+                await self._announce_hold("its kubelet still renews its Lease")
             return False
-        elif eviction.deleted or (eviction.pinned and self._outage.rank == 0):
+        elif (eviction := await actions.evict_pods()).deleted or (
+            eviction.pinned and self._outage.rank == 0
+        ):
             text = f"evicted from {name}: {_join(eviction.deleted) or 'no pod'}"
             text += f"; left to Kubernetes: {_join(eviction.pinned)}" if eviction.pinned else ""
             await self._announce("pods_evicted", text)
