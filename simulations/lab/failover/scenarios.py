@@ -137,6 +137,9 @@ SCENARIOS = {
     "cable": Scenario(
         f"a server's cable is out for {_SHORT_S:.0f} s", "follower", partial(_pull_cable, _SHORT_S)
     ),
+    "cable-leader": Scenario(
+        f"the leader's cable is out for {_SHORT_S:.0f} s", "leader", partial(_pull_cable, _SHORT_S)
+    ),
     "cable-long": Scenario(
         f"a worker's cable is out for {_LONG_S:.0f} s", "worker", partial(_pull_cable, _LONG_S)
     ),
