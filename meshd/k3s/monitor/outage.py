@@ -22,7 +22,8 @@ ESTIMATES_S = {
     "other replica, no failover": 80,
     "only replica, no failover": 360,
 }
-"""Seconds until the last failed request, measured with a real k3s and `MEASURED_WAIT_S`."""
+"""Seconds until the last failed request with `MEASURED_WAIT_S`: estimates, with a margin over the
+figures in docs/explanation/real-k3s.md."""
 
 MEASURED_WAIT_S = 10.0
 NAMED_MAX = 5
