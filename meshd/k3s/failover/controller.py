@@ -21,7 +21,6 @@ from meshd.events import OwnStatement
 from meshd.firewall import API_PORT, MESH_PORT
 from meshd.host.clock import read_moment
 from meshd.host.tcp_probe import knock
-from meshd.k3s.cluster_api import ClusterApi
 from meshd.k3s.failover import replicas
 from meshd.k3s.failover.actions import Machine
 from meshd.k3s.failover.client import ApiError, KubeClient
@@ -31,6 +30,7 @@ from meshd.k3s.failover.rule import FailoverRule, Outage, Step
 from meshd.k3s.failover.sockets import abort_connections
 from meshd.k3s.failover.steps import ELECTION_S, Context, OutageSteps
 from meshd.k3s.failover.view import build_view, machine_of
+from meshd.k3s.handover.servers import connect
 from meshd.k3s.paths import K3sPaths
 from meshd.k3s.promotion import delete_key
 from meshd.node import Node
@@ -222,12 +222,8 @@ class FailoverController:
     @asynccontextmanager
     async def _connect(self) -> AsyncIterator[KubeClient]:
         """Yield a client of this machine's API server; it connects at its first request."""
-        api = ClusterApi(self._paths)
-        try:
+        async with connect(self._paths) as api:
             yield KubeClient(api.ask)
-        finally:
-            with trio.CancelScope(shield=True):
-                await api.close()
 
 
 async def _abort_connections(address: str) -> None:

@@ -76,7 +76,7 @@ def is_ready(thing: Mapping[str, Any]) -> bool:
 def ready_endpoints(endpoint_slice: Mapping[str, Any]) -> list[Json]:
     """Return the endpoints that get traffic. An unset condition means ready (discovery/v1)."""
     endpoints = endpoint_slice.get("endpoints") or ()
-    return [one for one in endpoints if one.get("conditions", {}).get("ready") is not False]
+    return [one for one in endpoints if (one.get("conditions") or {}).get("ready") is not False]
 
 
 def pod_name_of(endpoint: Mapping[str, Any]) -> str | None:

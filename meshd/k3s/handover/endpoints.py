@@ -12,6 +12,7 @@ import trio
 
 from meshd.firewall import api_url
 from meshd.k3s.asking import Client, NoAnswer, trusting
+from meshd.k3s.failover.pods import ready_endpoints
 from meshd.k3s.paths import K3sPaths
 
 SLICES = "/apis/discovery.k8s.io/v1/endpointslices"
@@ -31,11 +32,7 @@ POLL_S = 0.3
 def has_shared_endpoint(slices: Iterable[Mapping[str, Any]], node_name: str) -> bool:
     """Return whether an EndpointSlice has a ready endpoint both on this Node and elsewhere."""
     for one in slices:
-        nodes = {
-            endpoint.get("nodeName")
-            for endpoint in one.get("endpoints") or ()
-            if (endpoint.get("conditions") or {}).get("ready") is not False  # Unset means ready.
-        }
+        nodes = {endpoint.get("nodeName") for endpoint in ready_endpoints(one)}
         if node_name in nodes and len(nodes) > 1:
             return True
     return False
