@@ -172,7 +172,7 @@ def patience_s(tree: Tree) -> float:
 
 @dataclass(frozen=True, slots=True)
 class Failover:
-    """What meshd does for applications when a machine is down.
+    """The failover settings.
 
     Args:
         evict_after_s: how long it waits until it moves pods; None: it only removes endpoints.

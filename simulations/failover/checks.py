@@ -17,7 +17,7 @@ OWN_EVIDENCE_S, REPORTS_S = 5.0, 20.0
 
 
 class Rule(StrEnum):
-    """What a run must not break."""
+    """The invariants that every run must keep."""
 
     STATE_RUNS_ONCE = "a pod with state never runs twice"
     SILENCE_IS_NO_VERDICT = "a machine that answers is left alone"

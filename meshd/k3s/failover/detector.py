@@ -16,7 +16,7 @@ LATE_S = 0.5
 """A probe that ends this much after its timeout shows only that this machine was not running."""
 
 EVIDENCE_VALID_S = 3.0
-"""How long an unanswered probe justifies an action."""
+"""The maximum age of the failed probe that a step relies on."""
 
 RESTART_GRACE_S = 10.0
 """On the overlay, pods and probes are cut off with meshd. A restart gets this long."""

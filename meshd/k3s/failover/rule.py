@@ -21,7 +21,7 @@ RELEASE_LEASES_AFTER_S = 7.0
 without etcd it does so anyway. This bound holds whatever the Lease's own timestamp says."""
 
 LEASE_UNCHANGED_S = 5.0
-"""How long a Lease is watched before it is released. A live holder renews it every 2 s."""
+"""The time that a Lease must stay unchanged before its release. Holders renew every 2 s."""
 
 TOGETHER_S = 30.0
 """Machines that fall silent within this time of each other point to the network."""

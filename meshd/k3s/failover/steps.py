@@ -26,7 +26,7 @@ _HOLDS = {
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Context:
-    """What the steps use of the machine that takes them.
+    """The API client, clocks and event log that the steps use.
 
     Args:
         delete_key: as for `NodeFailover`.
@@ -57,7 +57,7 @@ class OutageSteps:
 
     @property
     def reason(self) -> str:
-        """What was observed, as a sentence."""
+        """The reason for the failover, as a sentence."""
         if self._outage.is_planned:
             return f"{self._machine.name} is shutting down"
         return f"{self._machine.name} sends no heartbeat, and answers no probe from most servers"

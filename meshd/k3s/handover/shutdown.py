@@ -52,13 +52,13 @@ class Shutdown:
 
     @property
     def is_pending(self) -> bool:
-        """Whether the supervisor was told to keep k3s down, and still does."""
+        """True while the supervisor keeps k3s suspended for this shutdown."""
         self._is_requested = self._is_requested and self._hostinit.is_suspended()
         return self._is_requested
 
     @property
     def is_announced(self) -> bool:
-        """Whether the other machines are to be told of the shutdown."""
+        """True once k3s has stopped, so that the shutdown may be published."""
         return self.is_pending and self._hostinit.look().pid is None
 
     async def prepare(self, node_name: str, servers: Sequence[str]) -> Prepared:
