@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Protocol, TypeVar
+from typing import Annotated, Literal, Protocol, TypeVar
 
 import msgspec
 import trio
@@ -34,8 +34,10 @@ from meshd.explain import TOPICS, NoSuchNode, Topic
 from meshd.host.net.http_server import METRICS_TYPE, read_body, serve_http
 from meshd.node import SeatsWanted
 from meshd.ui import HEADERS, document
+from roles.membership.maintenance import PAUSE_MAX_S
 
 Body = TypeVar("Body")
+Body_contra = TypeVar("Body_contra", contravariant=True)
 
 KEEP_ALIVE_S = 10.0
 """Keep-alive interval of the history stream, by which a client knows that the daemon is alive."""
@@ -92,6 +94,17 @@ class Commands(Protocol):
     async def prepare_shutdown(self) -> dict[str, object]: ...
     @property
     def tokens(self) -> TokenRequests: ...
+    @property
+    def upgrades(self) -> MaintenanceRequests[UpgradeRequest]: ...
+    @property
+    def power(self) -> MaintenanceRequests[PowerRequest]: ...
+
+
+class MaintenanceRequests(Protocol[Body_contra]):
+    """API operations for upgrades, or for reboots and pauses."""
+
+    async def show(self) -> dict[str, object]: ...
+    async def request(self, wanted: Body_contra) -> dict[str, object]: ...
 
 
 class TokenRequests(Protocol):
@@ -159,6 +172,33 @@ class SecuredRequest(msgspec.Struct, frozen=True, kw_only=True):
     """Request body of `POST /v1/secured`, which clears the warning about a stolen server."""
 
     node: str
+
+
+class UpgradeRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Request body of `POST /v1/upgrade`.
+
+    Args:
+        data: the keys to set in the maintenance ConfigMap; "" removes one.
+        bundle: a local directory to import the files from.
+    """
+
+    data: dict[str, str] = {}
+    bundle: Annotated[str, msgspec.Meta(pattern=r"^[^\x00]*$")] | None = None
+    retry: bool = False
+    roll_back: bool = False
+    dry_run: bool = False
+
+
+class PowerRequest(msgspec.Struct, frozen=True, kw_only=True):
+    """Request body of `POST /v1/maintenance`, for `nodes`, `all` or the `required` reboots."""
+
+    action: Literal["reboot", "cancel", "pause", "resume", "poweroff"]
+    nodes: tuple[str, ...] = ()
+    all: bool = False
+    required: bool = False
+    for_s: Annotated[int, msgspec.Meta(ge=1, le=PAUSE_MAX_S)] = 3600
+    force: bool = False
+    dry_run: bool = False
 
 
 def build_app(queries: Queries, commands: Commands | None = None) -> Starlette:
@@ -345,6 +385,8 @@ def _command_routes(commands: Commands) -> tuple[Route, ...]:
         return await _run_command("Secured", request, SecuredRequest, commands.tokens.mark_secured)
 
     return (
+        _maintenance_route("Upgrade", UpgradeRequest, lambda: commands.upgrades),
+        _maintenance_route("Maintenance", PowerRequest, lambda: commands.power),
         Route("/v1/pre-shutdown", partial(_pre_shutdown, commands), methods=["POST"]),
         Route("/v1/secured", secured, methods=["POST"]),
         Route("/v1/stolen", stolen, methods=["POST"]),
@@ -354,6 +396,17 @@ def _command_routes(commands: Commands) -> tuple[Route, ...]:
         Route("/v1/bootstrap/exclude", exclude, methods=["POST"]),
         Route("/v1/seats", seats, methods=["POST"]),
     )
+
+
+def _maintenance_route(
+    kind: str, body_type: type[Body], handler: Callable[[], MaintenanceRequests[Body]]
+) -> Route:
+    async def respond(request: Request) -> Response:
+        if request.method != "POST":
+            return await _respond(kind, handler().show)
+        return await _run_command(f"{kind}Plan", request, body_type, handler().request)
+
+    return Route(f"/v1/{kind.lower()}", respond, methods=["GET", "POST"])
 
 
 async def _pre_shutdown(commands: Commands, _: Request) -> Response:

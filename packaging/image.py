@@ -42,7 +42,6 @@ TEXTS = {
     "etc/nsswitch.conf": "hosts: files dns\n",
 }
 LAUNCHER = """#!/bin/sh
-export PYTHONTZPATH=/usr/share/zoneinfo # Else Python asks sysconfig, which the package lacks.
 exec {python} -I -S -c 'import sys; sys.path.append("/{modules}")
 from apprise.cli import main; main(prog_name="apprise")' "$@"
 """

@@ -23,6 +23,9 @@ from meshd.host import cpu_speed
 
 COMPUTES, WAITS = "tests/model/", ("tests/lab/", "tests/fake_k3s/")
 
+# No test reaches k3s' own servers.
+os.environ["MESHD_K3S_CHANNELS"] = os.environ["MESHD_K3S_SOURCE"] = "http://127.0.0.1:1"
+
 # No deadline: the machine may be busy, and a slow example is not a failure.
 settings.register_profile("here", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 # Use the same examples in every run, so that a failure is caused by the change under test.
@@ -59,6 +62,14 @@ def fast_machine() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(cpu_speed, "_benchmark", lambda: 0.0)
         cpu_speed.slowdown.cache_clear()
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def no_host_links() -> Iterator[None]:
+    """Keep tests from linking `k3s` and `kubectl` into the host's directories."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("meshd.k3s.install.locate.BIN_DIRS", ())
         yield
 
 

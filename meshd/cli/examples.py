@@ -51,6 +51,11 @@ _EXAMPLES = {
         meshd bootstrap status -o json
         meshd explain bootstrap                                 # the same, under another name
     """,
+    "meshd bundle": """
+        meshd bundle /media/usb --key admin.key                       # the stable release
+        meshd bundle /media/usb --key admin.key --k3s v1.34..v1.36    # each step of an upgrade
+        meshd bundle /media/usb --key admin.key --arch arm64
+    """,
     "meshd completion": """
         meshd completion bash > /etc/bash_completion.d/meshd
         meshd completion zsh > ~/.zfunc/_meshd
@@ -241,6 +246,11 @@ _EXAMPLES = {
         meshd status                                # the state of k3s
         meshd explain join                          # what it waits for
     """,
+    "meshd poweroff": """
+        meshd poweroff --all --dry-run
+        meshd poweroff --all
+        meshd poweroff --all --yes                  # in the script of a UPS
+    """,
     "meshd pre-shutdown": """
         meshd pre-shutdown                          # runs automatically before a shutdown
         meshd status                                # the state of k3s
@@ -281,10 +291,20 @@ _EXAMPLES = {
         meshd node list -o json
         meshd status                                # their state, and any problems
     """,
+    "meshd node pause": """
+        meshd node pause n2 --dry-run
+        meshd node pause n2 --for 4h                # drains it; then you can switch it off
+        meshd node resume n2
+    """,
     "meshd node remove": """
         meshd node remove n2 --dry-run              # checks whether it is possible
         meshd node remove n2                        # another machine replaces it first
         meshd node remove n2 --stolen               # revokes it, and rotates the token
+    """,
+    "meshd node resume": """
+        meshd status                                # shows the maintenance in progress
+        meshd node resume n2                        # it takes pods again
+        meshd reboot                                # shows the remaining reboots
     """,
     "meshd node secured": """
         meshd explain MESH-4055                     # what to do after a server was stolen
@@ -295,6 +315,11 @@ _EXAMPLES = {
         meshd plan                                  # how many servers can be lost
         meshd plan --lose n1 --lose n2              # exit code 0 if the cluster would still work
         meshd plan --control-plane 5 --add 2        # with five servers, and two more machines
+    """,
+    "meshd reboot": """
+        meshd reboot n2
+        meshd reboot --all                          # for a new kernel
+        meshd reboot --required --dry-run           # lists those with /run/reboot-required
     """,
     "meshd reset": """
         meshd reset                                 # k3s' data is moved aside
@@ -360,6 +385,11 @@ _EXAMPLES = {
         meshd up --config meshd.yaml                # the same file on every machine
         meshd up --dry-run                          # shows the pending steps
         meshd up --k3s-from /media/usb              # for an air-gapped machine
+    """,
+    "meshd upgrade": """
+        meshd upgrade --k3s v1.36 --dry-run         # the steps, and the checks
+        meshd upgrade --k3s v1.36
+        meshd upgrade --k3s v1.34..v1.36 -o yaml    # the ConfigMap, for many clusters
     """,
     "meshd version": """
         meshd version

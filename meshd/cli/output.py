@@ -10,16 +10,20 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import TextIO, TypeVar
+from typing import TYPE_CHECKING, TextIO, TypeVar
 
 import click
 
 from meshd.errors import printable
 
+if TYPE_CHECKING:
+    from meshd.status.responses import Fetch
+
 F = TypeVar("F", bound=Callable[..., object])
 
 T = TypeVar("T")
 
+_ERASE_LINE = "\r\x1b[K"
 _COLOURS = {"red": 31, "green": 32, "yellow": 33, "bold": 1}
 _LABELS: dict[str | None, str] = {
     "control-plane": "server",
@@ -89,7 +93,40 @@ def read_input(file: str, what: str) -> str:
 
 def hint(text: str) -> None:
     """Print a line for the user on stderr, so that stdout stays usable by scripts."""
+    if ProgressBar.is_drawn:
+        ProgressBar.is_drawn = False
+        sys.stderr.write(_ERASE_LINE)
     click.echo(printable(text), err=True)
+
+
+class ProgressBar:
+    """The progress of a download on stderr: a bar on a terminal, otherwise a line per quarter."""
+
+    is_drawn = False  # The terminal's last line is a bar, which the next hint replaces.
+
+    def __init__(self) -> None:
+        self._shown: object = None
+
+    def show(self, what: str, done_bytes: int, total_bytes: int) -> None:
+        """Show how much has arrived. The total is 0 if it is unknown."""
+        share = min(done_bytes / total_bytes, 1) if total_bytes else 0
+        size = f"{done_bytes / 1e6:.0f}" + f" of {total_bytes / 1e6:.0f}" * bool(total_bytes)
+        text, redraws = f"{size} MB: {cell(what)}", wants_colour(sys.stderr)
+        before, self._shown = self._shown, text if redraws else (what, int(share * 4))
+        if before != self._shown and redraws:
+            line = f"  {'█' * int(share * 16):░<16} {text}"[:79]
+            print(f"{_ERASE_LINE}{line}", end="", file=sys.stderr, flush=True)
+            ProgressBar.is_drawn = True
+        elif before != self._shown:
+            hint(f"  {text}")
+
+    def show_fetch(self, fetch: Fetch, machine: str = "") -> None:
+        """Show a daemon's download of k3s, once it has begun."""
+        if fetch["received_bytes"]:
+            what = f"k3s {fetch['version']} from {fetch['sender']}" + f" to {machine}" * bool(
+                machine
+            )
+            self.show(what, fetch["received_bytes"], fetch["total_bytes"])
 
 
 def print_qr_code(text: str) -> None:

@@ -30,6 +30,8 @@ def render_config(
     seeds: Sequence[str] = (),
     name: str | None = None,
     report_to: str | None = None,
+    k3s_version: str | None = None,
+    signer: str | None = None,
 ) -> str:
     """Return the text of a new cloud-config.
 
@@ -43,6 +45,8 @@ def render_config(
         seeds: multiaddrs to dial first.
         name: the cluster's display name.
         report_to: the URL that `meshd fleet serve` prints.
+        k3s_version: the k3s that machines fetch if they have none.
+        signer: the public key that signs bundles.
 
     Raises:
         ConfigError: the token is invalid.
@@ -64,6 +68,11 @@ def render_config(
         text = "".join(token.split())
     bound = nodes_max if token is not None else None
     own = _meshd_lines(name, report_to, bound, seeds)
+    if k3s_version is not None:
+        own.append(f"    k3s_version: {k3s_version}  # Fetched if no k3s is installed.")
+    if signer is not None:
+        own.append(f"    signers: [{signer}]")
+    own = ["  meshd:", *own] if own else []
     content = _content(text, size, vip, own + _vpn_lines(vip, overlay=overlay))
     wrong = validate_sources(read_text(content, Path("the new file"))).errors
     if wrong:
@@ -130,7 +139,7 @@ def _meshd_lines(
         lines.append(f"    nodes_max: {nodes_max}")
     if seeds:
         lines.append(f"    seeds: {json.dumps(seeds)}  # Used to find machines outside this LAN.")
-    return ["  meshd:", *lines] if lines else []
+    return lines
 
 
 def _vpn_lines(vip: str | None, *, overlay: bool) -> list[str]:

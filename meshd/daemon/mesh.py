@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
@@ -15,7 +14,7 @@ from meshd.config import Settings
 from meshd.daemon.resources import Resources
 from meshd.errors import MeshdError
 from meshd.host.clock import read_moment
-from meshd.k3s.launch.environment import combined, proxy_for, read_base_env
+from meshd.k3s.launch.environment import download_env, proxy_for
 from meshd.k3s.launch.kairos.stages import RecordEvent
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.relay.server import Relay
@@ -54,8 +53,7 @@ def site_discovery_of(settings: Settings, file: Path) -> WanOptions:
     """Return the settings for discovering other sites, with only the configured methods enabled."""
     first = bootstrap_nodes(settings)
     url = settings.meeting_url if "https" in settings.discovery else None
-    of_k3s = (dict(settings.k3s_agent.env), dict(settings.k3s.env))
-    variables = combined([read_base_env(os.environ), *of_k3s]) if url else {}
+    variables = download_env(settings) if url else {}
     return WanOptions(
         dht_nodes=first,
         url=url,

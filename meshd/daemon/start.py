@@ -27,6 +27,7 @@ from meshd.daemon.handlers.explain_context import read_explain_context
 from meshd.daemon.handlers.operations import CommandHandler
 from meshd.daemon.handlers.queries import QueryHandler
 from meshd.daemon.handlers.tokens import TokenHandler
+from meshd.daemon.maintenance import build_maintenance
 from meshd.daemon.mesh import build_mesh, membership_of, watch_relay
 from meshd.daemon.overlay import Overlay
 from meshd.daemon.resources import Resources
@@ -66,8 +67,10 @@ from meshd.k3s.datadir.credentials import SecretStore
 from meshd.k3s.datadir.markers import in_formed_cluster
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.failover.controller import run_failover
+from meshd.k3s.install.release.store import FileStore
 from meshd.k3s.launch.settings import AppliedSettings
 from meshd.mesh.auth.keyring import Keyring
+from meshd.mesh.file_transfer import FileTransfer
 from meshd.node import Newcomer, Node, RelayWishes
 from meshd.observe import DaemonLog, open_log, shown_at_the_end
 from meshd.observe.metrics import Counters
@@ -232,6 +235,7 @@ class _Daemon:
         # Load the stored allow-list before any peer can be admitted.
         entries = _decode_entries(opened, opened.store.load())
         mesh.follow(*read_allow_list(entries, identity.node_id, opened.keyring.ticket))
+        self.transfer = FileTransfer(mesh, FileStore(state_dir).shared_path)
         self.address = AddressSelector(settings, self._planned_ip)
         self.overlay = Overlay(settings, mesh, state_dir, ref=self.ref, counters=opened.counters)
         self.nat = NatCheck(
@@ -323,7 +327,8 @@ class _Daemon:
         tokens = TokenHandler(
             driver, cluster.membership, opened.keyring, settings, hide=hide, read_moment=read_moment
         )
-        commands = CommandHandler(driver, cluster, tokens, read_moment=read_moment)
+        agent = build_maintenance(opened, driver, events, cluster, self.transfer)
+        commands = CommandHandler(driver, cluster, tokens, agent, read_moment=read_moment)
         banner, reporter = ConsoleBanner(self.run_dir), _new_reporter(opened, driver)
         checked = self._check_context(driver, reporter)
         return {
@@ -333,6 +338,7 @@ class _Daemon:
             ),
             "relay": partial(watch_relay, mesh.relay, opened.counters, driver.log_event),
             "k3s": partial(cluster.run, events),
+            "maintenance": agent.run,
             "kubelet Leases": partial(watch_kubelets, driver, events),
             "cloud-config stages": partial(cluster.stages.run, driver.log_event),
             "failover": partial(

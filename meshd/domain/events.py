@@ -15,6 +15,7 @@ from typing import Literal
 import msgspec
 
 from ledger import Entry, Instant, NodeId, Reject
+from meshd.domain.maintenance import MaintenanceRecord
 from meshd.domain.records import (
     ChecksRecord,
     CountedVoters,
@@ -104,8 +105,18 @@ class FactsObserved:
 class PublishRecord:
     """Event: publish this record as the whole value of the ledger key `node/<id>/<name>`."""
 
-    name: Literal["ports", "checks", "excludes", "leaves", "secured", "unreachable", "kubelets"]
-    record: PortsRecord | ChecksRecord | KubeletsRecord | CountedVoters | tuple[NodeId, ...] | bool
+    name: Literal[
+        "ports", "checks", "excludes", "leaves", "secured", "unreachable", "kubelets", "maintenance"
+    ]
+    record: (
+        PortsRecord
+        | ChecksRecord
+        | KubeletsRecord
+        | MaintenanceRecord
+        | CountedVoters
+        | tuple[NodeId, ...]
+        | bool
+    )
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

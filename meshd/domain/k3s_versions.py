@@ -3,12 +3,45 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
+from itertools import pairwise
+
+RELEASES_URL = "https://github.com/k3s-io/k3s/releases/download"
+CHANNELS_URL = "https://update.k3s.io/v1-release/channels"
+RELEASE_PATTERN = r"v[0-9]{1,3}\.[0-9]{1,3}\.[0-9]{1,3}\+k3s[0-9]{1,3}"
 
 ETCD_3_6 = (1, 33, 11)
 """The first k3s with etcd 3.6 (k3s commit da70eef4b). etcd 3.5 cannot open etcd 3.6 data."""
 
 ETCD_3_5_26: dict[tuple[int, ...], str] = {(1, 32): "v1.32.11+k3s3", (1, 33): "v1.33.7+k3s3"}
 """First k3s releases with etcd 3.5.26, which must run before 3.6 (k3s PRs 13493, 13494)."""
+
+
+def is_release(text: str) -> bool:
+    """Return whether a text is the exact version of a k3s release, such as "v1.34.1+k3s1"."""
+    return re.fullmatch(RELEASE_PATTERN, text) is not None
+
+
+def is_newer(version: str, than: str) -> bool:
+    """Return whether a version is newer than another. An unknown one, "", is the oldest."""
+    return version_numbers(version) > version_numbers(than)
+
+
+def is_reversible(before: str, after: str) -> bool:
+    """Return whether a server can undo this upgrade without restoring a snapshot."""
+    return minor_of(before) == minor_of(after) and etcd_incompatibility(after, before) is None
+
+
+def path_error(versions: Sequence[str]) -> str | None:
+    """Return why servers cannot run these versions one after the other, or None."""
+    for before, after in pairwise(versions):
+        if not is_newer(after, before):
+            return f"{after} is not newer than {before}"
+        if not is_supported_skew(before, after):
+            return f"the step from {before} to {after} skips a minor version"
+        if (against := etcd_incompatibility(before, after)) is not None:
+            return f"{after} cannot follow {before}: {'; '.join(against)}"
+    return None
 
 
 def is_supported_skew(before: str | None, after: str) -> bool:

@@ -35,7 +35,7 @@ from meshd.k3s.datadir.markers import frozen_address, in_formed_cluster
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.install import cgroups
 from meshd.k3s.install.already_running import running_k3s
-from meshd.k3s.launch.prepare import find_binary
+from meshd.k3s.install.locate import find_binary
 from meshd.node.checks import ClusterCheck, single_replica_findings
 from meshd.supervisor import procfs
 from roles import Finding
@@ -93,7 +93,7 @@ class InspectedMachine:
     @property
     def is_installed(self) -> bool:
         """True if a k3s binary is found."""
-        return find_binary(self.paths, self.environment) is not None
+        return find_binary(self.paths, self.environment, self.state_dir) is not None
 
     @property
     def lacks(self) -> str | None:
@@ -162,7 +162,7 @@ async def examine_machine(
     own = read_node_addresses(wanted=assumed.interface, vip=assumed.vip, peers=seeds)
     address = f"{own[0].ip} on {own[0].interface}" if own else "no address is needed"
     notes.set_row("address", "OK", address)
-    k3s = find_binary(machine.paths, machine.environment)
+    k3s = find_binary(machine.paths, machine.environment, machine.state_dir)
     notes.set_row("k3s", "OK", f"installed at {k3s}" if k3s else "installed")
     why = NO_DAEMON
     if settings is not None:

@@ -165,7 +165,11 @@ class MachineChecks:
         yield from self.cluster.health()
         if not self.cluster.has_begun:
             yield from taken_ports_findings(taken_ports(SERVER_PORTS))
-        if not self.cluster.is_installed:
+        if not self.cluster.is_installed and (self.settings.k3s_version or self.settings.signers):
+            text = "k3s is not installed on this machine yet: meshd fetches it"
+            fix = "wait; without internet, run `meshd up --k3s-from DIR` on one machine"
+            yield Finding(code="MESH-3312", severity="warning", text=text, fix=fix)
+        elif not self.cluster.is_installed:
             text = "k3s is not installed on this machine: it can be neither a server nor a worker"
             yield Finding(code="MESH-3312", text=text)
 

@@ -76,6 +76,12 @@ def atomic_writer(path: Path, mode: int, owner: tuple[int, int] | None) -> Itera
     sync_directory(path.parent)
 
 
+def sha256_of(path: Path) -> str:
+    """Return the SHA-256 of a file, in hex."""
+    with path.open("rb") as content:
+        return hashlib.file_digest(content, "sha256").hexdigest()
+
+
 def time_write(directory: Path) -> float:
     """Return the seconds that the disk takes to write and fsync a small anonymous file.
 

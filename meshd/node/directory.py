@@ -12,6 +12,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
 
 from ledger import Instant, Moment, NodeId
+from meshd.domain.maintenance import MaintenanceRecord
 from meshd.domain.records import (
     ChecksRecord,
     CountedVoters,
@@ -61,6 +62,7 @@ _UNVERSIONED = frozenset(
         "checks",
         "findings",
         "kubelets",
+        "maintenance",
         "unstored",
         "since",
         "was_away",
@@ -86,6 +88,7 @@ class Known:
     ports: PortsRecord = NO_PORTS
     checks: ChecksRecord | None = None
     kubelets: KubeletsRecord = NO_KUBELETS
+    maintenance: MaintenanceRecord | None = None
     findings: FindingsRecord = NO_FINDINGS
     unstored: tuple[FindingsRecord, Instant] | None = None  # Sent directly; time of receipt.
     outlook: NextStepRecord | None = None  # Set if it leads the membership controller, or did.

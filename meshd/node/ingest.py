@@ -20,6 +20,7 @@ from meshd.domain.events import (
     LinkObserved,
     Note,
 )
+from meshd.domain.maintenance import MaintenanceRecord
 from meshd.domain.records import (
     ADMIN_DIGEST_BYTES,
     ADMIN_KUBECONFIG,
@@ -70,6 +71,7 @@ _PORTS = msgspec.msgpack.Decoder(PortsRecord)
 _CHECKS = msgspec.msgpack.Decoder(ChecksRecord)
 _FINDINGS = msgspec.msgpack.Decoder(FindingsRecord)
 _KUBELETS = msgspec.msgpack.Decoder(KubeletsRecord)
+_MAINTENANCE = msgspec.msgpack.Decoder(MaintenanceRecord)
 _LINKS = msgspec.msgpack.Decoder(tuple[LinkRecord, ...])
 _OUTLOOK = msgspec.msgpack.Decoder(NextStepRecord)
 _LEAVES = msgspec.msgpack.Decoder(bool)
@@ -288,6 +290,8 @@ class LedgerView:
                 self.directory[author].findings = validate_record(_FINDINGS.decode(value))
             case "kubelets":
                 self.directory[author].kubelets = validate_record(_KUBELETS.decode(value))
+            case "maintenance":
+                self.directory[author].maintenance = validate_record(_MAINTENANCE.decode(value))
             case "links":
                 links = self.directory[author].neighbours = validate_record(_LINKS.decode(value))
                 self.directory.lans_exist |= True in {link.lan for link in links}

@@ -76,6 +76,7 @@ from meshd.node.membership.first_contact import (
     Newcomer,
     drop_own_vip_conflict,
 )
+from meshd.node.membership.maintenance import maintenance_findings
 from meshd.node.membership.repair import RepairPlanner
 from meshd.node.membership.reset import derive_decided_state, reset_entry, reset_health
 from meshd.node.network.relay_paths import DEFAULT_RELAYING, PathFinder, RelayWishes
@@ -288,6 +289,7 @@ class Node:
             yield from site_health(directory, plan)
         yield from duplicate_addresses(directory, seated)
         yield from reset_health(directory, standing)
+        yield from maintenance_findings(directory, standing)
         yield from api_health(directory, standing, self.vip, self.observed)
         yield from view.clocks.health
         yield from self._paths.health

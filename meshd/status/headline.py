@@ -16,6 +16,7 @@ from meshd.domain.times import countdown
 from meshd.node.checks import APPLICATION_CODES, worst_problem
 from meshd.node.checks.health import LOCKED_OUT
 from meshd.node.checks.k3s import ETCD_ALARM_CODES
+from meshd.status.maintenance import with_maintenance
 from meshd.status.model import Headline, PeerStatus, Status
 from roles.ranking import failures_tolerated
 
@@ -95,6 +96,7 @@ def _serving(status: Status) -> list[PeerStatus]:
 def headline_of(status: Status) -> Headline:
     """Return the headline for a status, including the next automatic repair step."""
     headline, repair = _headline_of(_with_silent_as_stopped(status)), status.repair
+    headline = with_maintenance(headline, status)
     if status.genesis.phase != "formed" or repair is None or repair.then is None:
         return headline
     return msgspec.structs.replace(headline, then=repair.then, until_ms=repair.until_ms)

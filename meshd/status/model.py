@@ -13,6 +13,8 @@ import msgspec
 from msgspec import structs
 
 from ledger import UNREADABLE, Moment, NodeId, encode_entry
+from meshd.domain.maintenance import Fetch
+from meshd.domain.maintenance import Progress as MaintenanceProgress
 from meshd.domain.ports import api_url
 from meshd.domain.records import (
     CLOCK_MIN_MS,
@@ -52,6 +54,7 @@ from meshd.node import (
 from meshd.node.checks import ClusterCheck, cluster_checks, single_replicas
 from meshd.node.checks.k3s import living_kubelets
 from meshd.node.directory import Directory
+from meshd.node.membership.maintenance import current_order
 from roles import Finding, GenesisPhase, RoleWish, is_willing, read_record
 from roles.membership.repair_state import Progress
 from roles.membership.seats import read_seats
@@ -237,6 +240,8 @@ class Status(msgspec.Struct, frozen=True, kw_only=True):
     repair: RepairStatus | None = None  # None if the membership controller has no leader.
     reports: ReportStatus | None = None  # None without p2p.meshd.report_to.
     checks: dict[str, ClusterCheck] = {}  # Cluster checks by name; unprobed checks are omitted.
+    maintenance: MaintenanceProgress | None = None  # The upgrade, reboot or pause in progress.
+    download: Fetch | None = None  # The k3s that this machine is fetching.
 
 
 def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
@@ -292,6 +297,8 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
         ),
         health=tuple(structs.replace(one, fix=remedy(one)) for one in node.health),
         at_ms=now.wall_ms,
+        maintenance=current_order(node.directory, node.standing).progress,
+        download=own.maintenance.fetch if own.maintenance is not None else None,
         repair=_drop_ended_wait(repair_of(node), node, now),
         checks=cluster_checks(node.directory, servers_of(node) if node.standing.formed else ()),
     )

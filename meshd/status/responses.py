@@ -40,6 +40,7 @@ class GenesisStatus(TypedDict):
 
     phase: GenesisPhase
     generation: int
+    cluster_id: str | None
     initialiser: str | None
     epoch: NotRequired[int]
     root: NotRequired[str | None]
@@ -145,6 +146,28 @@ class ClusterCheck(TypedDict):
     detail: str
 
 
+class Progress(TypedDict):
+    """The upgrade, reboot or pause in progress."""
+
+    action: str
+    state: str
+    message: str
+    code: str
+    machine: str | None
+    version: str
+    done: int
+    total: int
+
+
+class Fetch(TypedDict):
+    """The download of a k3s release."""
+
+    version: str
+    sender: str
+    received_bytes: int
+    total_bytes: int
+
+
 class Status(TypedDict):
     """The response of `GET /v1/status`."""
 
@@ -161,6 +184,8 @@ class Status(TypedDict):
     repair: NotRequired[RepairStatus | None]
     reports: NotRequired[ReportStatus | None]
     checks: NotRequired[dict[str, ClusterCheck]]
+    maintenance: NotRequired[Progress | None]
+    download: NotRequired[Fetch | None]
 
 
 class LedgerRow(TypedDict):

@@ -145,6 +145,8 @@ def _choose_change(
         if _spares(view, now, beside=len(view.seats) - 1):
             yield from _wait_for_quorum(view, seat, now)
             yield PendingChange(seat=seat, comes=False, why=Reason.BROKEN)
+    if any(seat.node == view.away for seat in view.seats):
+        yield None  # Only dead servers are replaced while one is down on purpose.
     for seat in view.seats:
         if seat.node in view.unreachable:
             yield _wait_for_return(view, seat)
@@ -434,7 +436,7 @@ def _by_site(view: RepairView, spares: Sequence[Seat]) -> list[Seat]:
 def _candidates(view: RepairView) -> tuple[Seat, ...]:
     """Return the spares that are not excluded and have not failed too often, fewest first."""
     failed = _failure_counts(view)
-    free = [seat for seat in view.spares if seat.node not in view.state.barred]
+    free = [seat for seat in view.spares if seat.node not in (*view.state.barred, view.away)]
     eligible = [seat for seat in free if failed[seat.node] < FAILURES_MAX]
     return tuple(sorted(eligible, key=lambda seat: failed[seat.node]))
 
@@ -473,7 +475,8 @@ def restart(view: RepairView, now: Instant, *, comes: bool) -> Iterator[Restart 
     """Restart k3s for a change that is not urgent, once the cluster can tolerate that."""
     living = [seat for seat in view.seats if seat.node not in view.unreachable]
     due = _vip_holder_last(view, [seat for seat in living if seat.node in view.restarts])
-    if not due or not all(one.is_voter for one in view.members):
+    is_one_away = any(seat.node == view.away for seat in view.seats)
+    if not due or is_one_away or not all(one.is_voter for one in view.members):
         return
     first = min(due, key=lambda seat: seat.node != view.me)  # As in `_restart_in_turn`.
     then = f"k3s on {first.node_name} is restarted"

@@ -17,6 +17,7 @@ from typing import TypeVar
 import msgspec
 
 from ledger import Instant, NodeId
+from roles.membership.maintenance import Maintenance
 from roles.plan import Seat
 from roles.sites import ONE_SITE, Sites
 from roles.state import LONG_AGO, Wait
@@ -112,6 +113,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
             third one comes.
         vacated: the machine whose seat is empty, where there are several sites.
         exchanges_ms: when servers were moved between sites in the last day (wall clock).
+        maintenance: upgrades and reboots. An older meshd drops it, so none begins beside one.
     """
 
     target: int
@@ -125,6 +127,7 @@ class MembershipState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     second: str = ""
     vacated: NodeId | None = None
     exchanges_ms: tuple[int, ...] = ()
+    maintenance: Maintenance = Maintenance()
 
     def follow(self, last: bytes, *, revision: int | None = None) -> MembershipState:
         """Return a copy that names the record with digest `last` as the newest."""
@@ -250,6 +253,12 @@ class RepairView:
     wall_ms: int = 0
     timeouts: RepairTimeouts = RepairTimeouts()
 
+    @property
+    def away(self) -> NodeId | None:
+        """The machine that is in a reboot or a pause, unless an operator has declared it dead."""
+        node = self.state.maintenance.away(self.wall_ms)
+        return None if node in self.state.given_up else node
+
     def member_of(self, seat: Seat) -> Member | None:
         """Return the server's etcd member, or None."""
         return member_of(seat, self.members)
@@ -261,14 +270,15 @@ class RepairView:
     def is_steady(self, seat: Seat, now: Instant) -> bool:
         """Return whether a server has been healthy for long enough to be relied on."""
         since = self.working.get(seat.node)
-        return since is not None and now - since >= self.timeouts.steady_s
+        is_steady = since is not None and now - since >= self.timeouts.steady_s
+        return is_steady and seat.node != self.away
 
     def dead(self, now: Instant) -> tuple[Seat, ...]:
         """Return the unreachable servers that timed out or that an operator declared dead."""
         return tuple(
             seat
             for seat in self.seats
-            if seat.node in self.unreachable
+            if seat.node in self.unreachable and seat.node != self.away
             if now >= self.dead_at(seat.node) or seat.node in self.state.given_up
         )
 
@@ -281,7 +291,7 @@ class RepairView:
         return tuple(
             seat
             for seat in self.seats
-            if seat.node not in self.unreachable
+            if seat.node not in self.unreachable and seat.node != self.away
             if now - self.failing.get(seat.node, now)
             >= (soon if seat.node in self.state.barred else late)
         )

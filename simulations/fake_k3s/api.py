@@ -23,6 +23,7 @@ from simulations.fake_k3s.base.tokens import Passwords
 from simulations.fake_k3s.etcd import Etcd, EtcdError
 from simulations.fake_k3s.kubernetes import discovery, objects
 from simulations.fake_k3s.kubernetes.objects import NODE_PASSWORDS, ApiError, Fields, Kind, Objects
+from simulations.fake_k3s.snapshots import handle_snapshots
 
 DeleteNode = Callable[[str], Awaitable[Fields]]
 
@@ -39,7 +40,7 @@ class Caller(Enum):
     CONTROLLER = "system:k3s-controller"
 
 
-_SERVER_PATHS = frozenset({"/v1-k3s/server-bootstrap", "/db/info"})
+_SERVER_PATHS = frozenset({"/v1-k3s/server-bootstrap", "/db/info", "/db/snapshot"})
 _PUBLIC_PATHS = frozenset({"/ping", "/cacerts"})
 _KUBELET_KINDS = frozenset({"nodes", "leases", "events", "pods"})
 _CONTROLLER_KINDS = frozenset({"nodes", "namespaces", "pods"})
@@ -132,6 +133,8 @@ class Api:
             allowed = caller in {Caller.NODE, Caller.KUBELET}
         if not allowed:
             raise ApiError(403, "Forbidden", "forbidden")
+        if request.path == "/db/snapshot":
+            return _json(200, await handle_snapshots(self._layout, _object(request.body)))
         return await self._serve_supervisor(request)
 
     async def _serve_supervisor(self, request: Request) -> Reply:
@@ -211,7 +214,17 @@ class Api:
         described = discovery.document(path)
         if described is not None and request.method == "GET":
             return _json(200, described)
-        return await self._resource(request, caller)
+        handle = self._evict if path.endswith("/eviction") else self._resource
+        return await handle(request, caller)
+
+    async def _evict(self, request: Request, caller: Caller) -> Reply:
+        """Delete a pod. The fake k3s has no disruption budgets."""
+        kind, namespace, name = _parse_path(request.path.removesuffix("/eviction"))
+        await self._authorise(request, caller, kind, name)
+        assert self.objects is not None
+        act = self.objects.get if "dryRun" in request.query else self.objects.delete
+        await act(kind, namespace, name)
+        return _json(201, _status("Success"))
 
     async def _health(self, etcd: Etcd, check: str) -> Reply:
         try:

@@ -312,6 +312,7 @@ class Lab:
             pods.provision(node, runtime)
             read_only = ((runtime.images, str(pods.IMAGES)),)
         environment = node_environment(node, self.record.environment)
+        environment["MESHD_BOOT_ID"] = os.urandom(8).hex()
         command = module_command("meshd.cli", "daemon", "--config", str(node.cloud_config))
         pid = Zygote(self.paths).boot(
             BootSpec(

@@ -22,6 +22,29 @@ def admin_key() -> None:
 @click.argument("file", type=click.Path(path_type=Path))
 def new(file: Path) -> None:
     """Create a private key in FILE, and print its public key."""
+    click.echo(create_key(file))
+    click.echo(
+        f"the private key is in {file}: keep it secret. Add the public key above to\n"
+        "p2p.meshd.admins in every machine's cloud-config, and restart meshd on the servers; then\n"
+        f"`meshd kubeconfig --key {file}` works on every machine.",
+        err=True,
+    )
+
+
+@admin_key.command(short_help="Print the public keys for the keys in FILE.")
+@click.argument("file")
+@click.option("--signer", is_flag=True, help="Print the keys for p2p.meshd.signers instead.")
+def show(file: str, *, signer: bool) -> None:
+    """Print the public keys for the private keys in FILE (- is stdin)."""
+    from meshd.cli.access.kubeconfig import private_keys
+    from meshd.domain.crypto import age, signers
+
+    for key in private_keys(file):
+        click.echo(signers.signer_of(key) if signer else age.write_public_key(key))
+
+
+def create_key(file: Path) -> str:
+    """Write a new private key to a file, and return its public key. Raises MeshdError."""
     from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
     from meshd.domain.crypto import age
@@ -37,21 +60,4 @@ def new(file: Path) -> None:
         write_atomic(file, text.encode())
     except OSError as error:
         raise MeshdError("MESH-7050", f"{file} cannot be written: {error.strerror}") from None
-    click.echo(public)
-    click.echo(
-        f"the private key is in {file}: keep it secret. Add the public key above to\n"
-        "p2p.meshd.admins in every machine's cloud-config, and restart meshd on the servers; then\n"
-        f"`meshd kubeconfig --key {file}` works on every machine.",
-        err=True,
-    )
-
-
-@admin_key.command(short_help="Print the public keys for the keys in FILE.")
-@click.argument("file")
-def show(file: str) -> None:
-    """Print the public keys for the private keys in FILE (- is stdin)."""
-    from meshd.cli.access.kubeconfig import private_keys
-    from meshd.domain.crypto import age
-
-    for key in private_keys(file):
-        click.echo(age.write_public_key(key))
+    return public

@@ -12,6 +12,7 @@ import click
 
 from meshd.cli.client import Client, Json, resolve_node
 from meshd.cli.cluster.explain import load_catalogue
+from meshd.cli.cluster.reboot import pause, resume
 from meshd.cli.cluster.status import display_role, removal_hints
 from meshd.cli.cluster.wait import poll_status
 from meshd.cli.options import at_terminal, complete_nodes, confirm, yes_option
@@ -102,9 +103,9 @@ def _nodes_at_sites(status: Status, names: tuple[str, ...]) -> tuple[str, ...]:
     return tuple(one["id"] for one in status["nodes"] if one.get("site") in sites)
 
 
-@click.group()
+@click.group(commands=[pause, resume])
 def node() -> None:
-    """List machines, or remove one."""
+    """List, pause and remove machines."""
 
 
 @node.command("list")

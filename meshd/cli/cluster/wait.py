@@ -16,7 +16,7 @@ import click
 from meshd.cli.client import Client
 from meshd.cli.cluster.status import is_gone, server_count
 from meshd.cli.options import duration
-from meshd.cli.output import cell, hint, run_dir_option
+from meshd.cli.output import ProgressBar, cell, hint, run_dir_option
 from meshd.domain.ports import API_PORT
 from meshd.domain.times import format_span
 from meshd.errors import DaemonUnreachable, TimedOut
@@ -314,7 +314,7 @@ def wait_until(
     """
     client = Client(run_dir)
     started = last_seen = time.monotonic()
-    progress = Progress(started)
+    progress, bar = Progress(started), ProgressBar()
     health: list[Finding] = []
     while True:
         label, sent_at = "the daemon", time.monotonic()
@@ -327,6 +327,8 @@ def wait_until(
             why = error.what
         else:
             progress.mark_done(label)
+            if download := content.get("download"):
+                bar.show_fetch(download)
             missing = _first_missing(steps, content, progress)
             if missing is None:
                 return content

@@ -6,7 +6,6 @@ power cut the next run resumes.
 
 from __future__ import annotations
 
-import platform
 import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
@@ -34,6 +33,7 @@ from meshd.cli.output import cell, run_dir_option
 from meshd.errors import ConfigError, MeshdError, NotPermitted, TimedOut
 
 if TYPE_CHECKING:
+    from meshd.config import Settings
     from meshd.status.responses import Status
 
 
@@ -70,7 +70,7 @@ class SetupStep:
 )  # fmt: skip
 @click.option(
     "--k3s-from", metavar="DIR", type=click.Path(path_type=Path),
-    help="Install k3s and its images from this directory, if they are missing.",
+    help="Install k3s and its images from this bundle or directory.",
 )  # fmt: skip
 @click.option("--dry-run", is_flag=True, help="Run the checks, and show the pending steps.")
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True,
@@ -100,7 +100,7 @@ def up(
     names_timeout = source is not ParameterSource.DEFAULT
     with init_system.disk_errors():
         formed = in_formed_cluster(state_dir)
-        changes = tuple(_plan_steps(config, k3s_from, formed=formed))
+        changes = tuple(_plan_steps(config, k3s_from, state_dir, formed=formed))
         is_new = not formed and any(one.is_config for one in changes)
         for change in changes:
             if not dry_run:
@@ -167,38 +167,33 @@ def _peers_connected(content: Status) -> bool:
     return len(here) > FULL_MESH_MAX or all(one["path"] for one in here)
 
 
-def _plan_steps(config: Path | None, k3s_from: Path | None, *, formed: bool) -> Iterator[SetupStep]:
+def _plan_steps(
+    config: Path | None, k3s_from: Path | None, state_dir: Path, *, formed: bool
+) -> Iterator[SetupStep]:
     """Run the preflight checks, and yield the pending setup steps in order."""
+    from meshd.cli.machine.k3s_from import OfflineInstall
     from meshd.k3s.datadir.paths import K3sPaths
-    from meshd.k3s.install.airgap import ARCHITECTURES, differing_binary, files_to_install
     from meshd.k3s.install.foreign_cluster import refuse_foreign
+    from meshd.k3s.install.locate import find_binary
     from meshd.k3s.install.preflight import run_preflight
     from meshd.k3s.launch.environment import SEARCH_PATH
-    from meshd.k3s.launch.prepare import find_binary
 
     paths = K3sPaths()
     refuse_foreign(paths, datetime.now(UTC))
     run_preflight(paths)
     environment = {"PATH": SEARCH_PATH} | init_system.environment()
-    placed = tuple(_config_steps(config, environment, formed=formed))
-    binary = find_binary(paths, environment)
+    settings, placed = _plan_config(config, environment, formed=formed)
     if k3s_from is not None:
-        architecture = ARCHITECTURES[platform.machine()]
-        for one in files_to_install(k3s_from, architecture, paths, has_k3s=binary is not None):
-            yield SetupStep(f"copy {one.source} to {one.target}", one.install)
-        if binary is not None and (other := differing_binary(k3s_from, architecture, binary)):
-            click.echo(
-                f"warning: {other} differs from the installed {binary}, which is kept. To switch "
-                "to it once all machines have its images, run "
-                f"`{shlex.join(['install', str(other), str(binary)])}`",
-                err=True,
-            )
-    elif binary is None:
+        install = OfflineInstall(k3s_from, paths, state_dir, environment)
+        yield from (SetupStep(*step) for step in install.steps(settings))
+    elif not (
+        find_binary(paths, environment, state_dir) or settings.k3s_version or settings.signers
+    ):
         raise MeshdError(
             "MESH-5043",
             "k3s is not installed on this machine",
-            fix=f"run `{INSTALL}`, which does not start it; without internet, "
-            "`meshd up --k3s-from DIR` installs it from a directory",
+            fix=f"set p2p.meshd.k3s_version, and meshd fetches it. Or run `{INSTALL}`, which does "
+            "not start it; without internet, `meshd up --k3s-from DIR` installs it",
         )
     units = tuple(_unit_steps())
     is_new_here = bool(units or placed)
@@ -210,18 +205,16 @@ def _plan_steps(config: Path | None, k3s_from: Path | None, *, formed: bool) -> 
         yield SetupStep("restart meshd; k3s keeps running", start)
 
 
-def _config_steps(
+def _plan_config(
     given: Path | None, environment: Mapping[str, str], *, formed: bool
-) -> Iterator[SetupStep]:
-    """Validate the daemon's configuration, and yield the steps that install a new cloud-config."""
+) -> tuple[Settings, tuple[SetupStep, ...]]:
+    """Return the daemon's validated settings, and the steps that install a new cloud-config."""
     from meshd.config import load_settings
     from meshd.config.install import is_installed, refuse_other_network, settings_if_installed
-    from meshd.config.sources import kairos_agent
     from meshd.config.sources.files import KAIROS_DIR, MESHD_CONFIG_DIR, STDIN
 
     if given is None or is_installed(given):
-        load_settings(None, environment, formed=formed)
-        return
+        return load_settings(None, environment, formed=formed), ()
     if given == STDIN or (given.exists() and not given.is_file()):
         # The file is read twice, to validate and to copy it. A pipe would be empty the second time.
         fix = "save the cloud-config in a file with mode 0600, and name that"
@@ -229,8 +222,14 @@ def _config_steps(
     path = (KAIROS_DIR if KAIROS_MARK.exists() else MESHD_CONFIG_DIR) / "meshd.yaml"
     settings = settings_if_installed(given, path, environment, formed=formed)
     refuse_other_network(path, settings.network.network_id)
-    content = given.read_bytes()
+    return settings, tuple(_config_steps(given, path))
 
+
+def _config_steps(given: Path, path: Path) -> Iterator[SetupStep]:
+    from meshd.config.sources import kairos_agent
+    from meshd.config.sources.files import KAIROS_DIR
+
+    content = given.read_bytes()
     is_new = not path.exists() or path.read_bytes() != content
     if is_new:
         text = f"replace {path}, which differs from {given}" if path.exists() else f"write {path}"

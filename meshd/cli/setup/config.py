@@ -6,14 +6,16 @@ import json
 import os
 import shlex
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
 
+from meshd.cli.cluster.releases import channel_resolver, channels_option, exact_release
 from meshd.cli.output import config_option, hint, print_object
 from meshd.cli.setup.token import nodes_option, read_token, seed_option
-from meshd.errors import ConfigError, printable, remedy
+from meshd.errors import ConfigError, MeshdError, printable, remedy
 
 if TYPE_CHECKING:
     from meshd.config import Flaw
@@ -174,6 +176,13 @@ def schema() -> None:
     help="Let k3s reach machines behind NAT or at other sites. They need a --seed.",
 )  # fmt: skip
 @seed_option
+@click.option("--k3s", metavar="VERSION",
+    help="The k3s that machines fetch; `none` if you install it yourself.  [default: stable]",
+)  # fmt: skip
+@click.option("--offline", is_flag=True,
+    help="Machines take k3s only from bundles signed with ./admin.key, which is made if missing.",
+)  # fmt: skip
+@channels_option
 def init(
     file: Path,
     token_file: str | None,
@@ -184,6 +193,9 @@ def init(
     name: str | None,
     seeds: tuple[str, ...],
     overlay: bool,
+    k3s: str | None,
+    offline: bool,
+    channels: str,
 ) -> None:
     """Write a ready-to-use cloud-config to FILE, or to stdout.
 
@@ -193,10 +205,14 @@ def init(
     from roles import Bounds
 
     given = None if token_file is None else read_token(token_file)
-    text = render_config(
-        token=given, control_plane=control_plane, nodes_max=nodes, vip=vip,
+    render = partial(
+        render_config, token=given, control_plane=control_plane, nodes_max=nodes, vip=vip,
         random_bytes=os.urandom, overlay=overlay, seeds=seeds, name=name,
     )  # fmt: skip
+    text = render()  # Invalid options are refused before a request is sent or a key is made.
+    if not file.exists():
+        version = _first_k3s(k3s or ("none" if offline else None), channels)
+        text = render(k3s_version=version, signer=_own_signer() if offline else None)
     if file == Path("-"):
         click.echo(text, nl=False)
         return
@@ -211,3 +227,30 @@ def init(
         f"next: meshd config validate {shlex.quote(str(file))}",
         err=True,
     )
+
+
+def _first_k3s(given: str | None, channels: str) -> str | None:
+    """Return the release for `k3s_version`. The default is left out if its channel fails."""
+    try:
+        return (
+            None
+            if given == "none"
+            else exact_release(given or "stable", channel_resolver(channels))
+        )
+    except MeshdError as error:
+        if given is not None:
+            raise
+        hint(f"warning: the file names no k3s to fetch, so install one yourself. {error.what}")
+        return None
+
+
+def _own_signer() -> str:
+    from meshd.cli.access.admin_key import create_key
+    from meshd.cli.access.kubeconfig import private_keys
+    from meshd.domain.crypto.signers import signer_of
+
+    key = Path("admin.key")
+    if not key.exists():
+        create_key(key)
+    hint(f"{key} signs your bundles: back it up, and never copy it to a machine or a stick.")
+    return signer_of(private_keys(str(key))[0])

@@ -267,6 +267,27 @@ class Settings:
         "with `meshd kubeconfig --key FILE`.",
         default=(),
     )
+    k3s_version: str | None = setting(
+        "p2p.meshd.k3s_version",
+        values.k3s_version,
+        "The k3s that meshd fetches if none is installed. A machine that joins later fetches the "
+        "servers' version instead. To change a cluster's version, run `meshd upgrade`.",
+        default=None,
+    )
+    k3s_source: str | None = setting(
+        "p2p.meshd.k3s_source",
+        values.download_url,
+        "A mirror of k3s' releases, with a directory for each version. With `signers`, a web "
+        "server that has a bundle.",
+        default=None,
+    )
+    signers: tuple[str, ...] = setting(
+        "p2p.meshd.signers",
+        values.list_of(values.signer, unique=True),
+        "Public keys that sign bundles (`meshd bundle`). If set, this machine fetches only a k3s "
+        "that one of them has signed, and never contacts k3s' own download server.",
+        default=(),
+    )
     relays: tuple[str, ...] = setting(
         "p2p.meshd.relays",
         values.list_of(values.node_name, unique=True),

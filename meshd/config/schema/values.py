@@ -27,8 +27,10 @@ from meshd.config.parse.tree import (
     is_null,
     to_python,
 )
+from meshd.domain.crypto import signers
 from meshd.domain.crypto.age import looks_private, read_public_key
 from meshd.domain.k3s_flags import SECRET_VALUE
+from meshd.domain.k3s_versions import RELEASE_PATTERN, is_release
 from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
 from meshd.domain.times import DURATION_PATTERN, parse_duration
 
@@ -217,10 +219,15 @@ def rate(tree: Tree) -> int:
     """Read a bit rate such as `50Mbit`, and return bytes per second."""
     fix = "write a rate such as 500kbit, 50Mbit or 1Gbit"
     scalar = _scalar(tree, fix)
-    found = _RATE.fullmatch(scalar.text)
-    if not found:
+    if (found := parse_rate(scalar.text)) is None:
         raise InvalidValue(_describe(scalar), fix)
-    return int(found[1]) * _BYTES_PER_S[found[2]]
+    return found
+
+
+def parse_rate(given: str) -> int | None:
+    """Return a bit rate such as `50Mbit` in bytes per second, or None if it is not one."""
+    found = _RATE.fullmatch(given)
+    return int(found[1]) * _BYTES_PER_S[found[2]] if found else None
 
 
 @reader(f"one line of up to {NAME_CHARACTERS_MAX} characters", {"type": ["string", "number"]})
@@ -319,9 +326,40 @@ def node_name(tree: Tree) -> str:
 def admin(tree: Tree) -> str:
     """Read an administrator's public key (meshd.domain.crypto.age)."""
     fix = "write a public key as `meshd admin-key new` or `age-keygen` prints it: age1…"
+    return _public_key(tree, "age", fix)
+
+
+@reader("a public key, signer1…", {"type": "string", "pattern": "^(signer|SIGNER)1"})
+def signer(tree: Tree) -> str:
+    """Read the public key of somebody who signs bundles."""
+    fix = "write the key that `meshd admin-key show --signer FILE` prints: signer1…"
+    return _public_key(tree, signers.PREFIX, fix)
+
+
+@reader("a version such as v1.34.1+k3s1", {"type": "string", "pattern": f"^{RELEASE_PATTERN}$"})
+def k3s_version(tree: Tree) -> str:
+    """Read the exact version of a k3s release."""
+    fix = "write an exact release, such as v1.34.1+k3s1; machines follow no channel"
+    scalar = _scalar(tree, fix)
+    if not is_release(scalar.text):
+        raise InvalidValue(_describe(scalar), fix)
+    return scalar.text
+
+
+@reader("an address such as https://mirror.example.com/k3s", {"type": "string"})
+def download_url(tree: Tree) -> str:
+    """Read the URL of a download server. Errors omit the value, which may have a password."""
+    fix = "write https://HOST/DIRECTORY, without a password or a query"
+    found = _scalar(tree, fix).text
+    if not re.fullmatch(r"https://[-\w.:\[\]]+(/[-\w.~%+/]*)?", found, re.ASCII):
+        raise InvalidValue("is not a valid URL for this key", fix)
+    return found
+
+
+def _public_key(tree: Tree, prefix: str, fix: str) -> str:
     scalar = _scalar(tree, fix)
     try:
-        read_public_key(scalar.text)
+        read_public_key(scalar.text, prefix)
     except ValueError as error:
         # A private key is never shown, not even in the wrong place.
         found = "is not a public key" if looks_private(scalar.text) else _describe(scalar)

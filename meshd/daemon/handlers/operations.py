@@ -14,7 +14,9 @@ import trio
 from ledger import Moment
 from meshd.api import ExcludeRequest, ResetRequest
 from meshd.daemon.driver import Driver
+from meshd.daemon.handlers.maintenance import PowerHandler
 from meshd.daemon.handlers.tokens import TokenHandler, k3s_unavailable
+from meshd.daemon.handlers.upgrade import UpgradeHandler
 from meshd.domain.events import PublishRecord
 from meshd.domain.reset import Reset
 from meshd.domain.text import join_names
@@ -23,6 +25,7 @@ from meshd.explain import named
 from meshd.host.machine import read_address_problem
 from meshd.k3s.controller import K3sCluster
 from meshd.k3s.datadir.markers import Database
+from meshd.k3s.maintenance.agent import MaintenanceAgent
 from meshd.node import Node, SeatsWanted, propose_exclusion, propose_reset, wished
 from roles.membership.repair_state import MembershipState
 
@@ -40,10 +43,13 @@ class CommandHandler:
         driver: Driver[Node],
         cluster: K3sCluster,
         tokens: TokenHandler,
+        agent: MaintenanceAgent,
         *,
         read_moment: Callable[[], Moment],
     ) -> None:
         self.tokens = tokens
+        self.upgrades = UpgradeHandler(driver, agent)
+        self.power = PowerHandler(driver, cluster.membership, agent)
         self._driver = driver
         self._cluster = cluster
         self._read_moment = read_moment

@@ -26,7 +26,7 @@ _CHECKSUM_CHARACTERS = 6
 _KEY_BYTES = 32
 
 
-def read_public_key(text: str) -> bytes:
+def read_public_key(text: str, prefix: str = PUBLIC) -> bytes:
     """Decode an `age1…` public key to its 32 bytes.
 
     Raises:
@@ -34,7 +34,7 @@ def read_public_key(text: str) -> bytes:
     """
     if looks_private(text):
         raise ValueError("it is a private key, and is now exposed: create a new one")
-    return _decode(text, PUBLIC)
+    return _decode(text, prefix)
 
 
 def read_private_keys(text: str) -> list[X25519PrivateKey]:
@@ -62,12 +62,12 @@ def read_private_keys(text: str) -> list[X25519PrivateKey]:
 
 def write_private_key(key: X25519PrivateKey) -> str:
     """Encode a private key as `AGE-SECRET-KEY-1…`."""
-    return _encode(PRIVATE, key.private_bytes_raw()).upper()
+    return encode_key(PRIVATE, key.private_bytes_raw()).upper()
 
 
 def write_public_key(key: X25519PrivateKey) -> str:
     """Return the `age1…` public key of a private key."""
-    return _encode(PUBLIC, key.public_key().public_bytes_raw())
+    return encode_key(PUBLIC, key.public_key().public_bytes_raw())
 
 
 def looks_private(text: str) -> bool:
@@ -75,7 +75,8 @@ def looks_private(text: str) -> bool:
     return text.strip().upper().startswith("AGE-SECRET")
 
 
-def _encode(prefix: str, content: bytes) -> str:
+def encode_key(prefix: str, content: bytes) -> str:
+    """Encode a key in Bech32, with this prefix."""
     values = to_5bit_groups(content)
     low = prefix.lower()
     rest = _polymod(low, [*values, *[0] * _CHECKSUM_CHARACTERS]) ^ 1

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from http import HTTPStatus
+
+import msgspec
+
 from meshd.domain.ports import api_url
 from meshd.k3s.client.server import MemberList, ServerApi
+from meshd.k3s.client.transport import NoResponse, basic_auth
 from meshd.k3s.datadir.paths import K3sPaths
+
+SNAPSHOT_TIMEOUT_S = 300.0
 
 
 class ClusterApi(ServerApi):
@@ -26,3 +34,29 @@ class ClusterApi(ServerApi):
             return None
         record = await self._json(self._as_node, "/db/info", user="server")
         return None if record is None else record["members"]
+
+    async def metrics(self) -> str | None:
+        """Return the API server's Prometheus metrics, or None if they cannot be read."""
+        answer = await self._get(self._as_admin, "/metrics") if await self._connect() else ""
+        return None if isinstance(answer, str) or answer.status != HTTPStatus.OK else answer.text
+
+    async def manage_snapshots(self, operation: str, names: Sequence[str]) -> str:
+        """Send the request of `k3s etcd-snapshot`; return why it failed, or "".
+
+        It uses k3s' default directory, and no S3 (k3s pkg/etcd/snapshot_handler.go).
+        """
+        if not await self._connect() or self._as_node is None:
+            return self._connect_error
+        try:
+            answer = await self._as_node.request(
+                "POST",
+                "/db/snapshot",
+                within_s=SNAPSHOT_TIMEOUT_S,
+                content=msgspec.json.encode({"operation": operation, "name": names}),
+                headers=basic_auth("server", self._passwords["server"]),
+            )
+        except NoResponse:
+            return "k3s did not respond"
+        return (
+            "" if answer.status == HTTPStatus.OK else f"HTTP {answer.status}: {answer.text[:300]}"
+        )

@@ -23,7 +23,7 @@ def build_view(node: Node) -> ClusterView:
         known
         for known in directory.others()
         if known.node_ip and known.k3s_in(plan) and not known.leaves
-        if known.facts and known.facts.node_name.endswith(_name_suffix(known.node))
+        if known.facts and known.facts.node_name.endswith(name_suffix(known.node))
         if known.node in present or known.node_ip not in in_use  # Else a probe hits a new owner.
     ]
     return ClusterView(
@@ -36,7 +36,7 @@ def build_view(node: Node) -> ClusterView:
 
 
 @lru_cache(maxsize=1024)
-def _name_suffix(node: NodeId) -> str:
+def name_suffix(node: NodeId) -> str:
     """Return the key-derived suffix of a peer's Node name, which prevents impersonation."""
     return f"-{hashlib.sha256(public_key_of(node)).hexdigest()[:8]}"
 

@@ -6,15 +6,20 @@ with the content that was verified. The binary comes last, so its presence impli
 
 from __future__ import annotations
 
-import hashlib
+import os
 import re
+import shutil
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+import trio
+
+from meshd.domain.k3s_versions import is_newer
 from meshd.errors import MeshdError
-from meshd.host.files import copy_atomic, make_directory
+from meshd.host.files import copy_atomic, make_directory, sha256_of
 from meshd.k3s.datadir.paths import K3sPaths
+from meshd.k3s.install.versions import VersionCache
 
 BINARY = Path("/usr/local/bin/k3s")
 ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
@@ -104,18 +109,30 @@ def files_to_install(
         AirgapFile(source=source, target=target, mode=mode, sha256=_verified_sum(source, sums))
         for source, target, mode in wanted
     ]
-    return tuple(f for f in found if not f.target.is_file() or _sum_of(f.target) != f.sha256)
+    return tuple(f for f in found if not f.target.is_file() or sha256_of(f.target) != f.sha256)
 
 
 def differing_binary(directory: Path, architecture: str, installed: Path) -> Path | None:
-    """Return the directory's k3s binary if it differs from the installed one (which is kept).
+    """Return the directory's k3s binary if it differs from the installed one.
 
     Raises:
         OSError: one of the two cannot be read.
     """
     files = _files_of(directory)
     name, _ = select_files(files, architecture)
-    return None if name is None or _sum_of(files[name]) == _sum_of(installed) else files[name]
+    return None if name is None or sha256_of(files[name]) == sha256_of(installed) else files[name]
+
+
+def is_newer_binary(binary: Path, installed: Path) -> bool:
+    """Return whether a verified binary reports a newer version than the installed one.
+
+    It runs from a copy in memory, because a USB stick has no executable files. Raises OSError.
+    """
+    with os.fdopen(os.memfd_create("k3s"), "wb") as copy, binary.open("rb") as original:
+        shutil.copyfileobj(original, copy)
+        copy.flush()
+        in_memory = Path(f"/proc/{os.getpid()}/fd/{copy.fileno()}")
+        return is_newer(*(trio.run(VersionCache().of, one) for one in (in_memory, installed)))
 
 
 def _files_of(directory: Path) -> dict[str, Path]:
@@ -125,18 +142,13 @@ def _files_of(directory: Path) -> dict[str, Path]:
 
 def _verified_sum(file: Path, sums: Mapping[str, str]) -> str:
     """Return a file's SHA-256; raise MeshdError if the checksum list contradicts it."""
-    digest = _sum_of(file)
+    digest = sha256_of(file)
     if fails_checksum(sums, file.name, digest):
         raise MeshdError(
             "MESH-5042",
             f"{file} is damaged: its SHA-256 sum {digest[:12]}… is not in the checksum file",
         )
     return digest
-
-
-def _sum_of(file: Path) -> str:
-    with file.open("rb") as content:
-        return hashlib.file_digest(content, "sha256").hexdigest()
 
 
 def _require_architecture(binary: Path, architecture: str) -> None:

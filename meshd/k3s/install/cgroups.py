@@ -14,7 +14,7 @@ from meshd.k3s.datadir.paths import K3sPaths
 
 MOUNTED = Path("/sys/fs/cgroup")
 _NEEDED = ("cpu", "cpuset", "memory")
-_FIRST_WITHOUT_V1 = (1, 35)
+FIRST_WITHOUT_V1 = (1, 35)
 _ALLOWS_V1 = re.compile(r"^\s*[\"']?failCgroupV1[\"']?\s*:\s*false\b", re.MULTILINE)
 
 CGROUP_V2_FIX = (
@@ -47,8 +47,11 @@ def missing() -> str | None:
 def rejects_cgroup_v1(version: str, paths: K3sPaths) -> bool:
     """Return whether this k3s version would exit because the machine uses cgroup v1."""
     minor = minor_of(version)
-    if minor is None or minor < _FIRST_WITHOUT_V1:
-        return False
+    return minor is not None and minor >= FIRST_WITHOUT_V1 and has_only_v1(paths)
+
+
+def has_only_v1(paths: K3sPaths) -> bool:
+    """Return whether this machine uses cgroup v1, and the kubelet is not told to accept that."""
     is_first = (MOUNTED / "memory").exists() and not (MOUNTED / "cgroup.controllers").exists()
     return is_first and not _allows_v1(paths)
 

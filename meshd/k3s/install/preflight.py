@@ -53,6 +53,15 @@ def preflight_error(
     return None
 
 
+def lacks_selinux_policy(root: Path = Path("/")) -> bool:
+    """Return whether SELinux is enforced without k3s' policy, where its install.sh looks for it."""
+    try:
+        is_enforced = (root / "sys/fs/selinux/enforce").read_bytes().strip() == b"1"
+    except OSError:
+        return False
+    return is_enforced and not (root / "usr/share/selinux/packages/k3s.pp").exists()
+
+
 def nearest_existing(directory: Path) -> Path:
     """Return the directory, or its nearest ancestor that exists."""
     return next(one for one in (directory, *directory.parents) if one.exists())

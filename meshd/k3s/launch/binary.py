@@ -21,6 +21,15 @@ def cached_binary(state_dir: Path) -> Path:
     return copy_in(state_dir / "k3s")
 
 
+@dataclass(frozen=True, slots=True)
+class Rejection:
+    """A version that was rolled back. `fingerprint` is its binary's, or "" if an operator asked."""
+
+    version: str
+    why: str
+    fingerprint: str = ""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Binaries:
     """The k3s binaries on this machine. An unknown version is "".
@@ -32,6 +41,8 @@ class Binaries:
         cached: meshd's copy of the last known good binary, or None.
         version: the version of the binary that would be started.
         is_overwritten: something other than meshd wrote the copy after the last installation.
+        rejection: the version that was rolled back on this machine, or None.
+        is_held: the roll-out of newer versions has stopped, because an image is missing.
     """
 
     installed: Path | None = None
@@ -40,11 +51,17 @@ class Binaries:
     cached: Path | None = None
     version: str = ""
     is_overwritten: bool = False
+    rejection: Rejection | None = None
+    is_held: bool = False
 
     @property
     def chosen(self) -> Path | None:
         """The binary to start: the last known good one, or else the installed one."""
         return self.cached or self.installed
+
+    def has_failed(self, binary: str | None) -> bool:
+        """Return whether the binary with this fingerprint has failed its probation."""
+        return bool(binary) and self.rejection is not None and self.rejection.fingerprint == binary
 
     def matches(self, launch: Launch) -> bool:
         """Return whether the launch uses the chosen binary and its version."""

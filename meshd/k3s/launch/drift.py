@@ -20,6 +20,7 @@ from meshd.domain.k3s_flags import parse_args
 from meshd.domain.k3s_versions import (
     bare_version,
     etcd_incompatibility,
+    is_newer,
     is_supported_skew,
     minor_of,
     version_numbers,
@@ -86,7 +87,8 @@ def judge_upgrade(
     if is_supported_skew(runs, offered) if limit is None else new <= limit:
         if (against := _objection(runs, binaries, paths, desired)) is not None:
             return _rejected(binaries, names, *against)
-        return UpgradeVerdict(why=f"{offered} is installed, but {runs} is running")
+        waits = binaries.is_held and is_newer(offered, runs)
+        return UpgradeVerdict(why="" if waits else f"{offered} is installed, but {runs} is running")
     if limit is not None and new <= (limit[0], limit[1] + 1):
         return UpgradeVerdict()  # Servers are upgraded first.
     return _rejected(binaries, names, *_skew_error(names, old, new, limit or old))
@@ -97,6 +99,9 @@ def _objection(
 ) -> tuple[str, str] | None:
     """Return (reason, fix) against a version that Kubernetes' skew policy allows, or None."""
     offered = binaries.installed_version
+    if binaries.rejection is not None and binaries.has_failed(binaries.fingerprint):
+        fix = "install another version on all machines, or this one again to retry it"
+        return f"it was rolled back, because it {binaries.rejection.why}", fix
     if binaries.is_overwritten and version_numbers(offered) < version_numbers(runs):
         why = f"meshd's copy {binaries.cached} was upgraded instead of the installed binary"
         return why, f"install {bare_version(runs)}, or a newer one"

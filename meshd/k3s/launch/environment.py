@@ -7,12 +7,17 @@ an operator who sets a proxy need not list the machines' addresses in NO_PROXY.
 from __future__ import annotations
 
 import hashlib
+import os
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from ipaddress import ip_address, ip_network
 from pathlib import Path
+from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
+
+if TYPE_CHECKING:
+    from meshd.config.schema.keys import Settings
 
 SEARCH_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 """The minimum PATH for k3s: iptables, mount and modprobe are not on every user's PATH."""
@@ -196,6 +201,12 @@ def _spellings(plain: str) -> tuple[str, str]:
 def _merge_lists(*lists: str) -> list[str]:
     """Return the distinct entries of comma- or space-separated lists, in order."""
     return list(dict.fromkeys(part for one in lists for part in re.split(r"[,\s]+", one) if part))
+
+
+def download_env(settings: Settings | None) -> dict[str, str]:
+    """Return k3s' variables, which also give meshd's own requests their proxy and CAs."""
+    of_k3s = [dict(one.env) for one in (settings.k3s_agent, settings.k3s)] if settings else []
+    return combined([read_base_env(os.environ), *of_k3s])
 
 
 def proxy_for(url: str, variables: Mapping[str, str]) -> str | None:

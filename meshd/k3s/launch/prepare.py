@@ -7,9 +7,7 @@ such as those that defer users' manifests. `reconcile` has already decided that 
 from __future__ import annotations
 
 import errno
-import os
-import shutil
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -43,6 +41,7 @@ from meshd.k3s.datadir.markers import (
     write_mark,
 )
 from meshd.k3s.datadir.paths import K3sPaths
+from meshd.k3s.install.locate import find_binary
 from meshd.k3s.launch import drift, gate, manifests
 from meshd.k3s.launch import settings as agreed
 from meshd.k3s.launch.command import (
@@ -288,7 +287,7 @@ class Preparer:
         )
 
     def _binary(self, host: HostFacts) -> Path | None:
-        return host.cached or find_binary(self.paths, host.environment)
+        return host.cached or find_binary(self.paths, host.environment, self.state_dir)
 
     def _drop_in(self, desired: DesiredState, machine: K3sIdentity, settings: Settings) -> bytes:
         make_directory(self.paths.drop_in.parent)
@@ -427,15 +426,6 @@ class Preparer:
         make_directory(pod_file.parent, mode=0o700)
         pod = manifests.kube_vip_static_pod(vip, vip.interface or own, str(self.paths.kubeconfig))
         write_atomic(pod_file, pod)
-
-
-def find_binary(paths: K3sPaths, environment: Mapping[str, str]) -> Path | None:
-    """Return the absolute path of the k3s binary, or None."""
-    if paths.binary is not None:
-        return paths.binary
-    named = environment.get("MESHD_K3S_BIN")
-    found = named or shutil.which("k3s", path=environment.get("PATH")) or "/usr/local/bin/k3s"
-    return Path(found).absolute() if os.access(found, os.X_OK) else None
 
 
 def _secrets_match(plan: ClusterPlan, ours: CandidateSecrets) -> bool:

@@ -8,6 +8,7 @@ cut may have truncated are extracted again before k3s can start, also after an u
 from __future__ import annotations
 
 import os
+import re
 import shutil
 import subprocess
 from contextlib import suppress
@@ -20,8 +21,8 @@ from meshd.config.schema.keys import Settings
 from meshd.host.files import remove_file, sync_tree, write_atomic
 from meshd.host.sandbox import unconfined_command
 from meshd.k3s.datadir.paths import K3sPaths
+from meshd.k3s.install.locate import find_binary
 from meshd.k3s.install.preflight import DISK_MIN_BYTES, nearest_existing
-from meshd.k3s.launch.prepare import find_binary
 from meshd.k3s.reconcile.state import ProcessState
 
 SIZE_BYTES = 300 << 20
@@ -46,7 +47,7 @@ async def unpack(
         task_status: signalled when k3s may be started.
     """
     bin_dir, marker = _bin_dir(paths), _marker(state_dir)
-    binary = find_binary(paths, os.environ)
+    binary = find_binary(paths, os.environ, state_dir)
     began = trio.current_time()
     try:
         try:
@@ -91,6 +92,22 @@ def confirm_unpacked(paths: K3sPaths, state_dir: Path) -> None:
         _finish(_bin_dir(paths), _marker(state_dir))
 
 
+def remove_unused_releases(paths: K3sPaths) -> None:
+    """Delete the extracted releases that no link and no process uses; k3s deletes none.
+
+    Call it only while k3s is ready. Raises OSError.
+    """
+    data = _bin_dir(paths).parent
+    used: set[str] = set()
+    for link in (data / "current", data / "previous", *Path("/proc").glob("[0-9]*/exe")):
+        with suppress(FileNotFoundError, ProcessLookupError):
+            used.update(link.readlink().parts)
+    for directory in data.glob("*"):
+        name = directory.name.removesuffix("-tmp")
+        if re.fullmatch("[0-9a-f]{64}", name) and not used & {name, directory.name}:
+            shutil.rmtree(directory.rename(data / f"{name}-tmp"))  # Never half a release.
+
+
 def _bin_dir(paths: K3sPaths) -> Path:
     return paths.data_dir / "data" / "current"
 
@@ -104,8 +121,12 @@ def _begin(paths: K3sPaths, bin_dir: Path, marker: Path, process: ProcessState, 
     if marker.exists():
         if bin_dir.exists():
             if process.pid is None:  # The files may be truncated.
-                directory = bin_dir.resolve()
-                directory.rename(f"{directory}-tmp")  # k3s removes directories with this suffix.
+                # After a downgrade the previous release starts. It must extract again too,
+                # because only that repoints the links in data/cni (k3s cmd/k3s/main.go).
+                for link in filter(Path.exists, (bin_dir.with_name("previous"), bin_dir)):
+                    aside = f"{link.resolve()}-tmp"  # k3s removes directories with this suffix.
+                    shutil.rmtree(aside, ignore_errors=True)
+                    link.resolve().rename(aside)
             return True
         remove_file(marker)
     if not may or bin_dir.exists() or paths.may_have_joined or paths.etcd_log.exists():

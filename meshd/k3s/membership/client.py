@@ -79,6 +79,17 @@ class MembershipClient:
         self._nodes: tuple[Instant, dict[str, Any]] | None = None  # As last read, and when.
         self.excluded: Collection[NodeId] = ()  # Excluded servers: dead even if they respond.
 
+    @property
+    def nodes(self) -> list[dict[str, Any]]:
+        """The Nodes of the last observation."""
+        return self._nodes[1]["items"] if self._nodes is not None else []
+
+    async def request(
+        self, method: str, path: str, fields: Mapping[str, Any] | None = None
+    ) -> tuple[int, dict[str, Any]]:
+        """Send any other request to the local API; see `ServerApi.request`."""
+        return await self._api.request(method, path, fields)
+
     async def close(self) -> None:
         """Close the connections."""
         for one in (self._api, *self._others.values()):

@@ -39,6 +39,8 @@ INTERVAL_S = 5.0
 NODES_AGE_S = 45.0
 """The maximum Node list age on a slow, idle server. Kubernetes takes as long to see NotReady."""
 
+Maintain = Callable[[MembershipClient, ClusterObservation], Awaitable[bool]]
+
 _UNREAD: tuple[Instant, MemberList | None] = Instant(float("-inf")), None
 
 
@@ -46,6 +48,7 @@ class MembershipController:
     """Controller that, while it holds the leader Lease, observes membership and runs repairs.
 
     It has its own task, so that a slow or dead server blocks nothing else. `restart` restarts k3s.
+    `maintain` runs after each observation, and returns whether to observe again soon.
     """
 
     def __init__(
@@ -69,6 +72,7 @@ class MembershipController:
         self._is_steady = False  # Two equal observations, and no new input since.
         self._desired: DesiredState | None = None
         self.password: str | None = None
+        self.maintain: Maintain | None = None
 
     def update(
         self, desired: DesiredState, password: str | None, members: MemberList | None
@@ -184,6 +188,9 @@ class MembershipController:
         await events.send(observation)
         if allowed is not None:
             await api.admit(allowed, observation.nodes)
+        if self.maintain is not None and await self.maintain(api, observation):
+            self._is_steady = False
+            return self._interval_s / 2
         return 2 * self._interval_s if is_steady else self._interval_s
 
     async def _record_event(self, api: MembershipClient, step: RepairAction) -> bool:

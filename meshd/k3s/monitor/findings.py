@@ -48,7 +48,7 @@ class Diagnosis:
         if is_ready or runs_s >= STABLE_RUN_S:
             self.last_error = ""
         elif seen.is_crash_loop and seen.process.last_exit is not None:
-            self.last_error = _last_error(seen.process.last_exit)
+            self.last_error = describe_exit(seen.process.last_exit)
         found = [*self._about_node(seen), *_about_api(seen)]
         self._since = {one.code: self._since.get(one.code, now) for one in found}
         self.findings = tuple(self._graded(found, now))
@@ -103,7 +103,7 @@ def _about_api(seen: PollResult) -> Iterator[Finding]:
         )
 
 
-def _last_error(last: Exit) -> str:
+def describe_exit(last: Exit) -> str:
     """Return the k3s log line that explains an exit, or else a description of the exit."""
     known = next((line for line in reversed(last.lines) if find_known_error([line])), None)
     return quote_line(known) if known else explain_exit(last.code, last.signal, last.lines).text

@@ -1,6 +1,6 @@
 """Cache the last known good k3s binary, and start it until the rolling upgrade reaches this node.
 
-Invariants: the copy gets its final name only when complete. It is removed before another binary
+Invariants: the copy gets its final name only when complete. It is moved away before another binary
 starts, because the data may then be too new for it. An older meshd ignores the copy and may have
 started a newer binary; the next poll then removes the copy.
 """
@@ -19,7 +19,7 @@ import structlog
 import trio
 
 from meshd.domain.events import DesiredState
-from meshd.domain.k3s_versions import bare_version, version_numbers
+from meshd.domain.k3s_versions import bare_version, is_newer
 from meshd.host.files import atomic_writer, make_directory, remove_file
 from meshd.host.pacing import Wakeup
 from meshd.k3s.datadir.paths import K3sPaths
@@ -30,6 +30,7 @@ from meshd.k3s.launch.drift import must_switch_now
 from meshd.k3s.launch.unpack import confirm_unpacked, expect_unpacking
 from meshd.k3s.monitor.crash_loop import StartTracker
 from meshd.k3s.reconcile.state import ProcessState
+from meshd.k3s.upgrade.binary_rollback import BinaryProbation
 from meshd.supervisor.procfs import boot_id, fingerprint, is_alive, read_json
 from meshd.supervisor.upgrade_controller import link_in
 
@@ -60,6 +61,8 @@ class BinaryCache:
         self._paths = paths
         self._find = find
         self._versions = VersionCache()
+        self.probation = BinaryProbation(state_dir)
+        self.is_held = False  # See `Binaries`.
         self._healthy: tuple[int, float] | None = None  # The ready k3s' pid, and since when.
         self._due = Wakeup()
         self._proven = ""  # The fingerprint to cache: an installer may replace the file first.
@@ -74,8 +77,10 @@ class BinaryCache:
             OSError: a disk operation failed.
         """
         binaries = await self._inspect()
-        is_old = binaries.cached is not None and self._is_outdated(binaries.version)
+        is_old = binaries.cached is not None and self._is_outdated(binaries)
         is_down = restarts.is_crash_loop(now) or self._was_stopped_for(binaries)
+        if is_old:
+            await trio.to_thread.run_sync(remove_file, self._copy)
         if is_old or must_switch_now(binaries, self._paths, desired, loops=is_down):
             await self.switch_to_installed()
             binaries = await self._inspect()
@@ -102,6 +107,8 @@ class BinaryCache:
             cached=cached,
             version=await self._versions.of(cached or found),
             is_overwritten=found is not None and _is_overwritten(self._copy, found),
+            rejection=self.probation.rejection,
+            is_held=self.is_held,
         )
 
     def _link_to(self, found: Path) -> None:
@@ -124,18 +131,26 @@ class BinaryCache:
         replaced_by = (report.get("last_exit") or {}).get("replaced_by")
         return is_down and replaced_by == binaries.fingerprint
 
-    def _is_outdated(self, version: str) -> bool:
-        """Return whether the k3s that last ran here is newer than this version."""
-        ran = (read_json(self._ran) or {}).get("version") or ""
-        return bool(version) and version_numbers(ran) > version_numbers(version)
+    def _is_outdated(self, binaries: Binaries) -> bool:
+        """Return whether a k3s newer than the cached one last ran here, and was not rolled back."""
+        ran = read_json(self._ran) or {}
+        was_newer = bool(binaries.version) and is_newer(ran.get("version") or "", binaries.version)
+        return was_newer and not binaries.has_failed(ran.get("binary"))
 
     async def switch_to_installed(self) -> None:
-        """Delete the cached copy, so that the next start uses the installed binary.
+        """Move the cached copy away, so that the next start uses the installed binary.
 
         Raises:
-            OSError: the copy cannot be removed.
+            OSError: a disk operation failed.
         """
-        await trio.to_thread.run_sync(remove_file, self._copy)
+        self._attempted = ""
+        await trio.to_thread.run_sync(self.probation.begin, await self._inspect())
+
+    async def roll_back(self, binaries: Binaries, why: str) -> None:
+        """Make the next start use the previous binary. Raises OSError."""
+        await trio.to_thread.run_sync(confirm_unpacked, self._paths, self._state_dir)
+        await trio.to_thread.run_sync(self.probation.roll_back, binaries, why)
+        _LOG.warning("k3s_rolled_back", version=binaries.installed_version, why=why)
 
     def observe(
         self, process: ProcessState, binaries: Binaries, now: float, *, works: bool
@@ -168,6 +183,7 @@ class BinaryCache:
     async def _store(self, found: Path) -> None:
         wanted = await self._versions.of(found)
         try:
+            await trio.to_thread.run_sync(self.probation.end)
             await trio.to_thread.run_sync(confirm_unpacked, self._paths, self._state_dir)
             await trio.to_thread.run_sync(
                 copy_slowly, found, self._proven, self._copy, abandon_on_cancel=True

@@ -28,9 +28,11 @@ def other_servers(desired: DesiredState, node_name: str) -> list[Seat]:
 
 
 @asynccontextmanager
-async def connect(paths: K3sPaths, address: str | None = None) -> AsyncIterator[ClusterApi]:
+async def connect(
+    paths: K3sPaths, address: str | None = None, *, password: str = ""
+) -> AsyncIterator[ClusterApi]:
     """Yield a client of the API at `address`, or on this machine, and close it afterwards."""
-    api = ClusterApi(paths, address=address)
+    api = ClusterApi(paths, address=address, password=password)
     try:
         yield api
     finally:

@@ -92,7 +92,8 @@ def node_environment(node: NodePaths, added: Mapping[str, str]) -> dict[str, str
     return {
         "HOME": str(node.home),
         "LANG": "C.UTF-8",
-        "PATH": f"{own}:{PATH}{plugins}",
+        "PATH": f"{own}:{node.home}/bin:{PATH}{plugins}",
+        "MESHD_BIN_DIR": f"{node.home}/bin",  # /usr/local/bin belongs to the host.
         "MESHD_CMDLINE_FILE": os.devnull,  # The kernel command line belongs to the host.
         "MESHD_FINGERPRINT": node.fingerprint,
         WALL_OFFSET_VARIABLE: str(node.wall_offset),

@@ -1,0 +1,50 @@
+"""The etcd snapshots that a server takes before each step of an upgrade."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from meshd.errors import MeshdError
+from meshd.k3s.client.kubernetes import ClusterApi
+from meshd.k3s.datadir.paths import K3sPaths
+
+FRESH_S = 3600.0
+"""A step that begins later than this, as in the next window, gets a new snapshot."""
+
+_KEPT = 2
+_PREFIX = "meshd-before"
+
+
+def find_snapshot(paths: K3sPaths, version: str) -> Path | None:
+    """Return this server's newest snapshot from before the upgrade to a version, or None."""
+    return next(iter(_newest_first(paths, _name_for(version))), None)
+
+
+def has_fresh_snapshot(paths: K3sPaths, version: str) -> bool:
+    """Return whether this server has a recent snapshot for the upgrade to a version."""
+    found, now = find_snapshot(paths, version), time.clock_gettime(time.CLOCK_REALTIME)
+    return found is not None and abs(now - found.stat().st_mtime) < FRESH_S
+
+
+async def take_snapshot(api: ClusterApi, paths: K3sPaths, version: str) -> None:
+    """Have k3s save a snapshot on this disk, and delete those of earlier upgrades.
+
+    Raises:
+        MeshdError: k3s did not save it.
+    """
+    why = await api.manage_snapshots("save", [_name_for(version)])
+    if not has_fresh_snapshot(paths, version):
+        why = why or f"k3s wrote no file to {paths.snapshots}"
+        raise MeshdError("MESH-5085", f"the etcd snapshot failed: {why}")
+    if old := _newest_first(paths, _PREFIX)[_KEPT:]:
+        await api.manage_snapshots("delete", [one.name for one in old])
+
+
+def _name_for(version: str) -> str:
+    return f"{_PREFIX}-{version.replace('+', '-')}"  # k3s appends the Node's name and the time.
+
+
+def _newest_first(paths: K3sPaths, name: str) -> list[Path]:
+    found = (one for one in paths.snapshots.glob(f"{name}-*") if one.suffix != ".part")
+    return sorted(found, key=lambda one: one.stat().st_mtime, reverse=True)
