@@ -391,6 +391,12 @@ links, which are published up to 2.2 s after they come up.
 SETTLE_MAX_S = 5.0
 """A guess: after this long with a quorum connected, a flapping link no longer delays the CLAIM."""
 
+FETCHES_K3S = "it is still fetching k3s"
+"""A `Candidate.blocked` that will pass. Other daemons compare the value: never reword it."""
+
+FETCH_SETTLE_S = 30.0
+"""Time for which a possible plan waits for such candidates, so that rank decides and not speed."""
+
 TURN_S = 2.0
 """Stagger between proposers by rank: several times a healthy CLAIM's duration among few voters."""
 
@@ -418,6 +424,8 @@ class Nomination:
         self.connected: tuple[Candidate, ...] = ()  # The connected voters, sorted by id.
         self._settled_from: Instant | None = None
         self._enough_from: Instant | None = None
+        self._possible_from: Instant | None = None
+        self._awaits_k3s = False
         self._awaits_sites = False  # Links that are not published yet may change the plan.
         self._rank: int | None = None  # This node's rank among the eligible machines.
         self.plan: ClusterPlan | Wait = Wait("a machine that can be a server")
@@ -446,6 +454,10 @@ class Nomination:
         self.connected = tuple(c for c in voting if c.node in here)
         if self._settled_from is None or before != [c.node for c in self.connected]:
             self._settled_from = now
+        fetches = any(c.blocked == FETCHES_K3S for c in self.connected)
+        if self._awaits_k3s and not fetches:  # Stagger the proposers from now on.
+            self._settled_from = self._enough_from = now
+        self._awaits_k3s = fetches
         if not self.has_quorum:
             self._enough_from = None
         elif self._enough_from is None:
@@ -477,6 +489,7 @@ class Nomination:
             names = ", ".join(c.shown for c in self.connected if c.node in exhausted)
             plan = Wait(f"{names} to create new secrets: an abandoned attempt used the old ones")
         self.plan = plan
+        self._possible_from = None if isinstance(plan, Wait) else self._possible_from or now
 
     def propose_at(self) -> Instant:
         """Return when this node may propose a CLAIM; infinite while it must not."""
@@ -485,6 +498,8 @@ class Nomination:
         assert self._settled_from is not None
         assert self._enough_from is not None
         later_s = self._rank * TURN_S * vote_pace(self._quorum)
+        if self._possible_from and self._awaits_k3s:
+            return Instant(max(self._possible_from, self._settled_from) + FETCH_SETTLE_S + later_s)
         if self._bounds.is_open:
             return Instant(self._settled_from + OPEN_SETTLE_S + later_s)
         complete = len(self.connected) >= self._bounds.nodes_max

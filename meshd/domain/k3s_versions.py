@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from functools import lru_cache
 from itertools import pairwise
 
 RELEASES_URL = "https://github.com/k3s-io/k3s/releases/download"
@@ -70,6 +71,7 @@ def etcd_incompatibility(before: str, after: str) -> tuple[str, str] | None:
     return None
 
 
+@lru_cache(maxsize=256)
 def version_numbers(version: str) -> tuple[int, ...]:
     """Return a version's numbers for comparison: (1, 34, 1, 3, 1) for "v1.34.1+k3s1"."""
     return tuple(int(one) for one in re.findall(r"\d+", bare_version(version)))

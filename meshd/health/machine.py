@@ -36,6 +36,7 @@ from meshd.host.net.tcp_probe import probe_tcp
 from meshd.host.pacing import sleep_interval
 from meshd.mesh.dial.address_book import parse_addresses
 from roles import SERVER_WISHES, ClusterPlan, Finding
+from roles.ranking import FETCHES_K3S
 
 TakenPorts = Sequence[tuple[int, str | None]]
 
@@ -94,7 +95,7 @@ class MachineChecks:
             has_seat = plan is not None and plan.seat_of(self.node) is not None
             return taken if has_seat else self._address_problem() or taken
         if not self.cluster.is_installed:
-            return "k3s is not installed on it"
+            return FETCHES_K3S if self.settings.fetches_k3s else "k3s is not installed on it"
         if self.cluster.lacks is not None:
             return f"its kernel lacks the cgroup `{self.cluster.lacks}`"
         carried = self.stale_vip.found
@@ -165,7 +166,7 @@ class MachineChecks:
         yield from self.cluster.health()
         if not self.cluster.has_begun:
             yield from taken_ports_findings(taken_ports(SERVER_PORTS))
-        if not self.cluster.is_installed and (self.settings.k3s_version or self.settings.signers):
+        if not self.cluster.is_installed and self.settings.fetches_k3s:
             text = "k3s is not installed on this machine yet: meshd fetches it"
             fix = "wait; without internet, run `meshd up --k3s-from DIR` on one machine"
             yield Finding(code="MESH-3312", severity="warning", text=text, fix=fix)

@@ -9,14 +9,12 @@ from msgspec.structs import replace
 
 from meshd.status.model import Headline, Status
 
-_TASKS = {"reboot": "Reboots", "pause": "Maintenance"}
-
 
 def with_maintenance(headline: Headline, status: Status) -> Headline:
     """Return the headline with the progress of maintenance, if there is any."""
     if (progress := status.maintenance) is None:
         return headline
-    task = _TASKS.get(progress.action, f"Upgrade to k3s {progress.version}")
+    task = f"Upgrade to k3s {progress.version}" if progress.version else "Maintenance"
     count = f", {progress.done} of {progress.total} machines done" if progress.total else ""
     is_stopped = progress.state == "stopped"
     text = f"{task} stopped{count}." if is_stopped else f"{task}{count}: {progress.message}."

@@ -40,7 +40,6 @@ class GenesisStatus(TypedDict):
 
     phase: GenesisPhase
     generation: int
-    cluster_id: str | None
     initialiser: str | None
     epoch: NotRequired[int]
     root: NotRequired[str | None]

@@ -381,6 +381,7 @@ class FakeDaemon:
         events = {"api_version": "meshd/v1", "kind": "Events", "events": EVENTS}
         told = {
             "token": TOKEN,
+            "maintenance": {"pending": [], "results": [], "progress": None},
             "events": events,
             "kubeconfig": sources,
             "past": PAST,
@@ -428,6 +429,7 @@ def running(run_dir: Path, name: str = "meshd.sock") -> Iterator[FakeDaemon]:
         seats = {"seats": ["n1", "n2"], "begun": not daemon.posted[-1].get("dry_run")}
         answers = {"/v1/bootstrap/exclude": EXCLUSION, "/v1/seats": seats, "/v1/token": ROTATION}
         answers["/v1/stolen"] = ROTATION | STOLEN
+        answers["/v1/maintenance"] = {"machines": ["n2"], "notes": []}
         answers["/v1/secured"] = {"unsecured": ["n3"]}
         answers["/v1/token/join"] = TOKEN | {
             "limits": "for 5 machines, until Friday 2026-12-25 (UTC)"

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from meshd.host.files import atomic_writer, make_directory, write_atomic
-from tests.k3s.fakes.power_cut import power_cut_before
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 
 @pytest.mark.parametrize("names_hurry", [False, True])

@@ -25,7 +25,7 @@ from meshd.storage.identity import (
     save_identity,
     set_aside_if_cloned,
 )
-from tests.k3s.fakes.power_cut import power_cut_before
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 
 def settled(state_dir: Path) -> NodeId:

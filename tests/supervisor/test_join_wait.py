@@ -13,7 +13,7 @@ from meshd.k3s.datadir.credentials import prepare_secrets
 from meshd.k3s.launch.command import Launch
 from meshd.supervisor import join_wait as holders_joining
 from meshd.supervisor import lease
-from tests.k3s.fakes.api import FakeApi, serving
+from tests.k3s.harness.fakes.api import FakeApi, serving
 from tests.k3s.harness.supervised import Bench, until
 from tests.supervisor.test_lease_watchdog import from_now, shorten
 from tests.timeouts import WAIT_MAX_S

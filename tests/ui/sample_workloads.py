@@ -8,7 +8,7 @@ import msgspec
 
 from meshd.daemon.handlers.workloads import WorkloadList
 from meshd.domain.history import apply_patch
-from tests.k3s.fakes.pods import pod, summarise, unscheduled, waiting
+from tests.k3s.harness.fakes.pods import pod, summarise, unscheduled, waiting
 
 Json = dict[str, Any]
 

@@ -16,7 +16,7 @@ from meshd.cli.diagnose.ui_proxy import DashboardServer
 from simulations.lab.lifecycle import Lab
 from simulations.lab.observe.api_client import has_credentials, server_on
 from simulations.lab.observe.overview import client_of
-from tests.k3s.fakes.pods import SECRET, Json
+from tests.k3s.harness.fakes.pods import SECRET, Json
 from tests.lab.conftest import lab_harness
 from tests.lab.harness.real_k3s import needs_k3s, real_k3s
 from tests.timeouts import WAIT_MAX_S

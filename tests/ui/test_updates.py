@@ -8,7 +8,7 @@ from io import BufferedIOBase, BytesIO
 from typing import Any
 
 from meshd.cli.diagnose.ui_proxy import DashboardServer
-from tests.k3s.fakes.pods import pod
+from tests.k3s.harness.fakes.pods import pod
 from tests.timeouts import WAIT_MAX_S
 from tests.ui.sample_workloads import workloads_of
 from tests.ui.test_reconnect import StreamingDaemon

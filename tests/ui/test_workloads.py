@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from tests.k3s.fakes.pods import Json, pod, waiting
+from tests.k3s.harness.fakes.pods import Json, pod, waiting
 from tests.ui.sample_workloads import workloads_of
 from tests.ui.test_page import opened, saved
 

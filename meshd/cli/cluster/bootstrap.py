@@ -151,6 +151,22 @@ def reset(
     if roll_back and snapshot is None:
         raise click.UsageError("--roll-back needs --from-snapshot FILE")
     client = Client(run_dir)
+    wanted, cluster = preview_reset(
+        client, snapshot, dead, readdress=readdress, roll_back=roll_back
+    )
+    if not dry_run:
+        run_reset(client, wanted, read_cluster_id(cluster_id, cluster))
+
+
+def preview_reset(
+    client: Client,
+    snapshot: Path | None,
+    dead: tuple[str, ...] = (),
+    *,
+    readdress: bool = False,
+    roll_back: bool,
+) -> tuple[Json, str]:
+    """Print what a reset would do; return its request, and the cluster id that confirms it."""
     wanted: Json = {
         "confirm_dead": list(dead),
         "by": os.environ.get("SUDO_USER") or os.environ.get("LOGNAME") or "root",
@@ -165,18 +181,27 @@ def reset(
     _print_plan(shown, snapshot)
     if roll_back:
         click.echo(_ROLLBACK_WARNING.format(format_span(shown["database_written_s_ago"])))
-    if dry_run:
-        return
-    if cluster_id is None:
-        if not sys.stdin.isatty():
-            raise UsageError(
-                "MESH-4032",
-                "nothing was changed: there is no terminal on which to confirm the cluster id",
-                fix=f"to go ahead, add --cluster-id {shown['cluster_id']}",
-            )
-        cluster_id = click.prompt("\nType the cluster id to continue", err=True)
-    client.post(_PATH, wanted | {"cluster_id": str(cluster_id).strip()}, timeout_s=timeout_s)
-    _follow_progress(client, rolls_back=roll_back)
+    return wanted, shown["cluster_id"]
+
+
+def read_cluster_id(given: str | None, expected: str) -> str:
+    """Return the cluster id from the command line, or else prompt for it."""
+    if given is None and not sys.stdin.isatty():
+        raise UsageError(
+            "MESH-4032",
+            "nothing was changed: there is no terminal on which to confirm the cluster id",
+            fix=f"to go ahead, add --cluster-id {expected}",
+        )
+    if given is None:
+        given = click.prompt("\nType the cluster id to continue", err=True)
+    return str(given).strip()
+
+
+def run_reset(client: Client, wanted: Json, cluster_id: str) -> None:
+    """Start a reset, and print its progress until it has ended."""
+    timeout_s = _SNAPSHOT_TIMEOUT_S if wanted["snapshot"] else None
+    client.post(_PATH, wanted | {"cluster_id": cluster_id}, timeout_s=timeout_s)
+    _follow_progress(client, rolls_back="roll_back" in wanted)
 
 
 def _resolve_snapshot(snapshot: Path) -> Path:

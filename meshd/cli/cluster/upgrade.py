@@ -14,7 +14,7 @@ from meshd.cli.client import Client, Json
 from meshd.cli.cluster.following import STOPPED_S, detach_option, follow, poll
 from meshd.cli.cluster.releases import channel_resolver, channels_option, plan_steps
 from meshd.cli.init_system import disk_errors
-from meshd.cli.options import at_terminal, confirm, yes_option
+from meshd.cli.options import confirm, yes_option
 from meshd.cli.output import ProgressBar, cell, hint, output_option, print_object, run_dir_option
 from meshd.domain.k3s_versions import is_newer, minor_of
 from meshd.domain.text import join_names
@@ -134,21 +134,32 @@ def _steps_in_bundle(bundle: Path, target: str, current: str) -> list[str]:
 
 def _config_map(client: Client, data: dict[str, str], options: _Options) -> Json:
     """Return the ConfigMap for the options. Without a daemon, the first step is not known."""
-    from meshd.k3s.maintenance.spec import config_map, parse_spec
+    from meshd.k3s.maintenance.spec import config_map
 
     current = ""
     with suppress(DaemonUnreachable):
         current = client.get(_PATH)["version"]
     data = _target_of(options, current) | data
-    if len(parse_spec(data).k3s) == 1 and not current:
+    _validate(data)
+    if len(data.get("k3s", "").split()) == 1 and not current:
         hint("for clusters on an older minor version, give a range such as --k3s v1.34..v1.36")
     return config_map({key: value for key, value in data.items() if value})
+
+
+def _validate(data: dict[str, str]) -> None:
+    from meshd.k3s.maintenance.spec import parse_spec
+
+    try:
+        parse_spec(data)
+    except UsageError as error:
+        raise UsageError(error.code, error.what, fix="correct that option") from None
 
 
 def _request(client: Client, data: dict[str, str], options: _Options) -> None:
     state, bundle = client.get(_PATH), options["bundle"]
     if target := _target_of(options, state["version"]):
         data = {"allow_removed_apis": ""} | target | data  # That consent was for another upgrade.
+    _validate(data)
     request = {"data": data, "retry": options["retry"], "bundle": bundle and str(bundle.absolute())}
     plan = client.post(_PATH, request | {"dry_run": True}, timeout_s=_PLAN_TIMEOUT_S)
     _print_plan(state, plan)
@@ -211,41 +222,24 @@ def _follow(client: Client, steps: Sequence[str], retry: int) -> None:
 
 
 def _roll_back(client: Client, options: _Options) -> None:
-    from meshd.cli.cluster.bootstrap import reset
+    from meshd.cli.cluster.bootstrap import preview_reset, read_cluster_id, run_reset
 
     plan = client.post(_PATH, {"roll_back": True, "dry_run": True})
     click.echo(cell(f"k3s {plan['from']} → {plan['to']}"))
-    context, cluster_id = click.get_current_context(), options["cluster_id"]
-    restore = {
-        "snapshot": Path(plan["snapshot"] or ""),
-        "roll_back": True,
-        "run_dir": client.run_dir,
-    }
-    if plan["snapshot"]:
-        context.invoke(reset, dead=(), dry_run=True, **restore)
+    restore = plan["snapshot"] and preview_reset(client, Path(plan["snapshot"]), roll_back=True)
     if options["dry_run"]:
         return
-    if plan["snapshot"]:
-        cluster_id = _confirm_data_loss(client, cluster_id)
-    else:
+    if not restore:
         confirm("k3s restarts on one machine at a time. No data is lost.", yes=options["yes"])
+    elif read_cluster_id(options["cluster_id"], restore[1]) != restore[1]:
+        raise UsageError("MESH-4032", "nothing was changed: that is not this cluster's id")
     client.post(_PATH, {"roll_back": True}, timeout_s=_SELECT_TIMEOUT_S)
     _wait_until_deselected(client, plan["from"])
-    if plan["snapshot"]:
-        context.invoke(reset, dead=(), cluster_id=cluster_id, **restore)
+    if restore:
+        run_reset(client, *restore)
         with suppress(MeshdError):  # The snapshot has brought the request back.
             client.post(_PATH, {"data": {"k3s": ""}})
     click.echo(f"the machines are going back to {cell(plan['to'])}: see `meshd status -o wide`")
-
-
-def _confirm_data_loss(client: Client, given: str | None) -> str:
-    cluster_id = str(client.status()["genesis"]["cluster_id"])
-    if given is None and at_terminal():
-        given = click.prompt("\nType the cluster id to continue", err=True)
-    if (given or "").strip() != cluster_id:
-        what = "nothing was changed: the cluster id was not confirmed"
-        raise UsageError("MESH-4032", what, fix=f"to go ahead, add --cluster-id {cluster_id}")
-    return cluster_id
 
 
 def _wait_until_deselected(client: Client, version: str) -> None:

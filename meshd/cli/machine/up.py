@@ -186,9 +186,7 @@ def _plan_steps(
     if k3s_from is not None:
         install = OfflineInstall(k3s_from, paths, state_dir, environment)
         yield from (SetupStep(*step) for step in install.steps(settings))
-    elif not (
-        find_binary(paths, environment, state_dir) or settings.k3s_version or settings.signers
-    ):
+    elif not (find_binary(paths, environment, state_dir) or settings.fetches_k3s):
         raise MeshdError(
             "MESH-5043",
             "k3s is not installed on this machine",

@@ -361,6 +361,11 @@ class Settings:
     )
 
     @property
+    def fetches_k3s(self) -> bool:
+        """True if meshd fetches k3s where none is installed."""
+        return bool(self.k3s_version or self.signers)
+
+    @property
     def vip(self) -> str | None:
         """The control plane's VIP, or None if there is none."""
         return self.kubevip.address if self.kubevip is not None else None

@@ -91,7 +91,7 @@ class MaintenanceAgent:
         self._unused = self._removed_api = self._reboot_error = ""
         self._metrics_due = "", 0.0  # The version last checked, and when to check it again.
         self._power_off_since: float | None = None
-        self._has_acted = False  # It has rebooted or handed over for the current order.
+        self._obeyed = NO_ORDER  # The last order for which it has rebooted or handed over.
 
     def give_order(self, order: Order) -> None:
         """Publish an order, as the membership controller's leader."""
@@ -236,24 +236,24 @@ class MaintenanceAgent:
         off = [one for one in self._broadcasts() if self._boot in one.power_off]
         now = trio.current_time()
         self._power_off_since = (self._power_off_since or now) if off else None
-        if order.machine != node.me:
-            self._has_acted, self._reboot_error = False, ""
-            if not off:
-                return
+        if order != self._obeyed:
+            self._reboot_error = ""
+        if order.machine != node.me and not off:
+            return
         machines = machines_of(node)
         if (me := next((one for one in machines if one.node == node.me), None)) is None:
             return
         me = replace(me, record=MaintenanceRecord(boot=self._boot))  # The ledger's may be old.
         if power.may_power_off(off, me, machines, now - (self._power_off_since or now)):
             await self._shut_down("poweroff")
-        elif order.machine == node.me and not self._has_acted:
+        elif order.machine == node.me and order != self._obeyed:
             stored = await self._k3s.membership.read_state()
             turn = stored.swap.state.maintenance.turn if stored is not None else None
             if power.may_reboot(order, me, machines, turn):
-                self._has_acted = True
+                self._obeyed = order
                 await self._shut_down("reboot")
             elif not order.reboot:
-                self._has_acted = True
+                self._obeyed = order
                 await self._k3s.hand_over()
 
     async def _shut_down(self, verb: power.Verb) -> None:
@@ -292,6 +292,8 @@ class MaintenanceAgent:
         files = (f for one in manifests for f in one.files if store.path_of(f).exists())
         step, binaries = next(iter(self._order.versions), ""), self._k3s.restarts.binaries
         stored = node.directory[node.me].maintenance
+        if node.seat == "worker":  # Its old orders must not count again after a promotion.
+            stored = self._own_order = self._own_broadcast = None
         return MaintenanceRecord(
             software=node.facts.release,
             architecture=installer.fetcher.architecture,

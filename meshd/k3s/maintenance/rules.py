@@ -113,13 +113,15 @@ def _wait_for_files(view: View) -> Iterator[Report]:
     for version in view.steps:
         needing = [one for one in view.behind(version) if one.is_present]
         lacking = [one for one in needing if version not in one.record.fetched]
-        if version == view.steps[0]:
-            lacking = [one for one in needing if one in lacking or one.record.prepared != version]
         yield from map(Report.of, _problems(lacking))
         if lacking:
             first = min(lacking, key=lambda one: not (one.record.fetch and one.record.fetch.sender))
             count = f"{len(needing) - len(lacking)} of {len(needing)} machines"
             yield Report(f"the files of {version} are on {count}; {first.name} is fetching them")
+    for one in view.behind(view.steps[0]):
+        if one.is_present and one.record.prepared != view.steps[0]:
+            yield from map(Report.of, _problems([one]))
+            yield Report(f"waiting for {one.name} to prepare this step")
 
 
 def _problems(machines: list[Machine]) -> Iterator[Problem]:
@@ -177,7 +179,8 @@ def _failed(view: View) -> Problem | None:
 
 
 def _progress(view: View, request: Request, report: Report) -> Progress:
-    total = len(view.expected) if request.version else 0
+    counted = {one.node for one in view.expected if request.version}
+    left = {request.node, *(one.node for one in view.behind(request.version))}
     return Progress(
         action=request.action,
         state="stopped" if report.code else report.state,
@@ -185,6 +188,6 @@ def _progress(view: View, request: Request, report: Report) -> Progress:
         code=report.code,
         machine=request.node if view.state.turn is not None else None,
         version=request.version,
-        done=total - len(view.behind(request.version)),
-        total=total,
+        done=len(counted - left),
+        total=len(counted),
     )

@@ -37,6 +37,7 @@ class Cluster:
             with suppress(RequestError):
                 server.cluster_uid()
                 return closing(server)
+            server.close()
         raise RequestError("no API server responds")
 
     def get(self, path: str) -> Json:

@@ -21,7 +21,7 @@ from meshd.domain.records import ADMIN_KUBECONFIG
 from tests.cli.access.test_kubeconfig_file import OTHERS, OURS, encoded, k3s_file
 from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import FORMED, WAITING, FakeDaemon, Json
-from tests.k3s.fakes.power_cut import power_cut_before
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 KEY = X25519PrivateKey.from_private_bytes(b"\x07" * 32)
 PUBLIC = age.write_public_key(KEY)

@@ -15,6 +15,7 @@ from meshd.k3s.datadir.credentials import prepare_secrets
 from meshd.k3s.install.preflight import DISK_MIN_BYTES, preflight_error
 from tests.cli.conftest import Machine, Meshd
 from tests.cli.fake_daemon import FORMED, FakeDaemon
+from tests.k3s.harness.release_server import fake_binary
 
 STARTED = ["daemon-reload", "enable meshd.service", "restart meshd.service"]
 
@@ -149,12 +150,17 @@ def test_a_missing_k3s_is_installed_from_a_directory(
     again = meshd("up", "--k3s-from", str(stick))
     assert ("nothing to do" in again.out, again.err) == (True, "")
 
-    (stick / "k3s").write_text("a newer k3s")
+    newest = fake_binary("v1.34.2+k3s1")
+    (stick / "k3s").write_bytes(newest)
+    (stick / "images/pause.tar").write_text("a newer pause")
     newer = meshd("up", "--k3s-from", str(stick))
-    assert (newer.code, program.read_text()) == (0, "k3s")
-    assert str(program) in newer.err
-    assert newer.err == golden
-    assert f"`install {stick}/k3s {program}`" in newer.err
+    assert (newer.code, program.read_bytes()) == (0, newest)
+    assert newer.out.index("pause.tar") < newer.out.index(f"to {program}")
+
+    (stick / "k3s").write_bytes(fake_binary("v1.34.1+k3s1"))
+    older = meshd("up", "--k3s-from", str(stick))
+    assert (older.code, program.read_bytes()) == (0, newest)
+    assert older.err == golden
 
 
 def test_a_config_is_replaced_only_by_one_for_the_same_network(

@@ -22,8 +22,8 @@ from meshd.daemon.handlers.workloads import WorkloadWatch
 from meshd.k3s.datadir.credentials import prepare_secrets
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.monitor.cluster import informer
-from tests.k3s.fakes.api import _signed, write_credentials
-from tests.k3s.fakes.pods import NOW_S, SECRET, Json, pod, waiting
+from tests.k3s.harness.fakes.api import _signed, write_credentials
+from tests.k3s.harness.fakes.pods import NOW_S, SECRET, Json, pod, waiting
 from tests.timeouts import WAIT_MAX_S
 
 PODS = "/api/v1/pods"

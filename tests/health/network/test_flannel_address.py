@@ -16,8 +16,8 @@ from meshd.host.net.interfaces import Interface
 from meshd.k3s.datadir.credentials import prepare_secrets
 from meshd.k3s.datadir.paths import K3sPaths
 from roles import Finding
-from tests.k3s.fakes.api import FakeApi, serving, write_credentials
 from tests.k3s.harness.bench import SETTINGS, VIP
+from tests.k3s.harness.fakes.api import FakeApi, serving, write_credentials
 
 OWN, SERVICE = "10.0.0.11", "192.168.100.1"
 

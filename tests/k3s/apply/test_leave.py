@@ -19,9 +19,9 @@ from meshd.k3s.apply.leave import (
     write_leave_record,
 )
 from meshd.k3s.datadir.markers import read_disk, read_permit
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import N1, NAMES, k3s_paths, plan
 from tests.k3s.harness.disk import formed
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 CLUSTER = plan().cluster_id
 

@@ -10,7 +10,7 @@ import pytest
 
 from meshd.k3s.client.transport import Client, NoResponse, tls_context
 from meshd.k3s.datadir.credentials import prepare_secrets
-from tests.k3s.fakes.api import FakeApi, serving, write_credentials
+from tests.k3s.harness.fakes.api import FakeApi, serving, write_credentials
 from tests.timeouts import WAIT_MAX_S
 
 LONG = "x" * 20_000_000

@@ -22,8 +22,8 @@ from meshd.k3s.datadir.credentials import (
     prepare_secrets,
     renew_secrets,
 )
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import N1, N2, sealing_key, tree
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 
 def test_secrets_are_made_once_and_found_again(tmp_path: Path) -> None:

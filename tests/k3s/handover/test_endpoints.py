@@ -19,8 +19,8 @@ from meshd.k3s.handover.endpoints import (
     has_shared_endpoint,
     wait_for_removal,
 )
-from tests.k3s.fakes.api import FakeApi, serving, write_credentials
 from tests.k3s.harness.bench import k3s_paths
+from tests.k3s.harness.fakes.api import FakeApi, serving, write_credentials
 
 
 def slice_of(**ready: bool | None) -> dict[str, Any]:

@@ -15,6 +15,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote, unquote
 
+import pytest
+
 from meshd.k3s.install.release.web import Web
 from tests.fleet.loopback_server import certificate
 
@@ -25,7 +27,7 @@ def sha256(content: bytes) -> str:
 
 def fake_binary(version: str, run: str = "", size: int = 100_000) -> bytes:
     """Return a script that reports a version, and otherwise runs a command."""
-    says = f'[ "${{1-}}" = --version ] && exec echo "k3s version {version} (stand-in)"'
+    says = f'[ "${{1-}}" = --version ] && echo "k3s version {version} (stand-in)" && exit'
     return f"#!/bin/sh\n{says}\n{run}\nexit\n".encode().ljust(size, b"#")
 
 
@@ -167,3 +169,14 @@ def serving(server: ReleaseServer) -> Iterator[ReleaseServer]:
         server.shutdown()
         thread.join()
         server.server_close()
+
+
+@pytest.fixture
+def releases(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[ReleaseServer]:
+    """A release server on loopback, which the command line uses and trusts."""
+    with serving(ReleaseServer(tmp_path)) as server:
+        monkeypatch.setenv("MESHD_K3S_CHANNELS", server.channels)
+        monkeypatch.setenv("MESHD_K3S_SOURCE", server.source)
+        trusted = ssl.create_default_context(cafile=server.ca)  # Loading all CAs takes 0.1 s.
+        monkeypatch.setattr("meshd.host.net.https.tls_context", lambda _: trusted)
+        yield server

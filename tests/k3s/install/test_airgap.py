@@ -10,8 +10,8 @@ import pytest
 
 from meshd.errors import MeshdError
 from meshd.k3s.install.airgap import fails_checksum, files_to_install, parse_checksums, select_files
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import k3s_paths
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 K3S = "k3s-airgap-images-{}.tar.zst"
 

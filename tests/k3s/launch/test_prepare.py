@@ -20,7 +20,6 @@ from meshd.k3s.launch.prepare import K3sTokens, Preparer
 from meshd.k3s.reconcile.state import MARK_NAME
 from meshd.k3s.reconcile.steps import Configure
 from roles import Wait
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import (
     ADDRESSES,
     AUTHORITIES,
@@ -41,6 +40,7 @@ from tests.k3s.harness.bench import (
     worker,
 )
 from tests.k3s.harness.disk import configure, create_database, drop_in, obstacle, prepare_k3s
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 
 def test_an_initialiser_is_prepared_with_marker_cas_and_token(tmp_path: Path) -> None:

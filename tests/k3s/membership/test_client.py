@@ -18,8 +18,8 @@ from roles.membership.repair_state import (
     Remove,
     Restart,
 )
-from tests.k3s.fakes.kubernetes import Kubernetes
 from tests.k3s.harness.bench import k3s_paths
+from tests.k3s.harness.fakes.kubernetes import Kubernetes
 
 SEATS = tuple(
     Seat(node=NodeId(f"id{n}"), node_name=f"n{n}", node_ip=f"10.0.0.{n}") for n in range(1, 4)

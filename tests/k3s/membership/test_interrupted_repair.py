@@ -28,8 +28,8 @@ from meshd.node.membership.repair import CHANGES_PROTOCOL, RepairPlanner
 from roles import Seat
 from roles.membership.repair_state import ClusterObservation, RepairAction
 from roles.membership.seats import SignedChange, SignedReset, follow, read_change, validate
-from tests.k3s.fakes.kubernetes import Kubernetes
 from tests.k3s.harness.bench import k3s_paths
+from tests.k3s.harness.fakes.kubernetes import Kubernetes
 from tests.node import builders
 
 NETWORK = "oak-7f3a9c12"

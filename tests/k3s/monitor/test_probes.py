@@ -38,8 +38,8 @@ from meshd.k3s.vip import bootstrap
 from meshd.k3s.vip.bootstrap import KubeVipBootstrap
 from meshd.k3s.vip.fence import FencePolicy
 from meshd.k3s.vip.probe import VipProbe
-from tests.k3s.fakes.api import FakeApi, serving, write_credentials
 from tests.k3s.harness.bench import initialiser, worker
+from tests.k3s.harness.fakes.api import FakeApi, serving, write_credentials
 from tests.timeouts import WAIT_MAX_S
 
 MEMBERS: list[dict[str, Any]] = [

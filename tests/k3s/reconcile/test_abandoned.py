@@ -21,9 +21,9 @@ from meshd.k3s.datadir.set_aside import aside_dir, set_aside
 from meshd.k3s.launch.command import Launch
 from meshd.k3s.reconcile.state import MARK_NAME, ProcessState
 from tests.k3s.apply.test_controller import IDLE, Bench
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import N1, initialiser, k3s_paths, plan, tree
 from tests.k3s.harness.disk import create_database, prepare_k3s
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 
 FIRST = plan()
 LEASED = replace(plan(), leased=True)

@@ -11,8 +11,8 @@ import pytest
 
 from meshd.domain.reset import Reset
 from meshd.k3s.datadir.set_aside import copy_database, move_database
-from tests.k3s.fakes.power_cut import power_cut_before
 from tests.k3s.harness.bench import N1
+from tests.k3s.harness.fakes.power_cut import power_cut_before
 from tests.k3s.harness.resetting import BEFORE, INTENT, OLD, Daemon, Disk
 
 BACK = replace(BEFORE, reachable=(N1,))

@@ -13,12 +13,14 @@ from meshd.k3s.install.release.bundle import import_bundle, read_bundle
 from meshd.k3s.install.release.store import FileStore
 from simulations.lab.failover.cluster import LEASES
 from simulations.lab.net import bridges
+from simulations.lab.observe.api_client import RequestError
 from tests.k3s.harness.release_server import ReleaseServer, serving
 from tests.lab.harness.site import open_site
 
 pytestmark = [pytest.mark.lab, pytest.mark.lab_long]
 
 V1, V2 = "v1.34.1+k3s1", "v1.34.2+k3s1"
+PODS, SETS = "/api/v1/namespaces/default/pods", "/apis/apps/v1/namespaces/default/statefulsets"
 
 
 def write_sticks(site, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -66,20 +68,41 @@ def cut_power(site) -> None:
     site.boot()
 
 
-def at_each_phase(site, fault, is_done) -> set:
-    """Inject a fault whenever a machine's turn enters a phase; return those phases."""
-    seen = set()
+def request(site, method: str, *arguments) -> None:
+    def has_succeeded() -> bool:
+        with suppress(RequestError), site.cluster.connect() as api:
+            return bool(getattr(api, method)(*arguments))
+        return False
 
-    def step() -> bool:
-        stored = site.stored()
-        turn = (stored or {}).get("turn")
-        if turn and (at := (turn["request"]["node"], turn["phase"])) not in seen:
-            seen.add(at)
-            fault(site)
-        return stored is not None and {*stored} <= {"results"} and is_done()
+    site.wait(f"{method} {arguments[0]}", has_succeeded)
 
-    site.wait("the last turn", step)
-    return {phase for _, phase in seen}
+
+def at_each_phase(site, fault, line: str) -> None:
+    """Run a command, and inject a fault in each phase of each machine's turn.
+
+    A pod that does not stop holds the drain open, and a missing replica the health gate.
+    """
+    owner = {"kind": "ReplicaSet", "name": "slow", "controller": True}
+    stopping = {"deletionTimestamp": "2026-01-01T00:00:00Z", "ownerReferences": [owner]}
+    for name, node in site.cluster.node_names().items():
+        pod = {"metadata": {"name": name, **stopping}, "spec": {"nodeName": node, "containers": []}}
+        request(site, "post", PODS, pod)
+    assert site.run("n2", f"{line} --detach").code == 0
+
+    def inject_in(phase: str) -> None:
+        site.wait(phase, lambda: (site.stored() or {}).get("turn", {}).get("phase") == phase)
+        fault(site)
+
+    for _ in site.lab.nodes():
+        inject_in("draining")
+        site.wait("the cordon", lambda: len(site.cordoned()) == 1)
+        request(site, "patch", f"{SETS}/db", {"status": {"readyReplicas": 0}})
+        request(site, "delete", f"{PODS}/{site.cordoned()[0]}")
+        inject_in("acting")
+        inject_in("checking")
+        request(site, "patch", f"{SETS}/db", {"status": {"readyReplicas": 1}})
+    site.wait_for_turns()
+    assert site.cordoned() == []
 
 
 def test_one_stick_installs_and_upgrades_a_site_despite_faults(tmp_path, monkeypatch) -> None:
@@ -104,17 +127,15 @@ def test_one_stick_installs_and_upgrades_a_site_despite_faults(tmp_path, monkeyp
         assert not evidence.exists()
         assert len([*site.lab.node("n3").k3s_dir.glob("agent/images/meshd-*")]) == 2
 
-        assert site.run("n2", f"meshd upgrade --from {tmp_path / V2} --drain --detach").code == 0
-        phases = at_each_phase(site, cut_power, lambda: [*site.versions().values()] == [V2] * 3)
-        assert (phases, site.cordoned()) == ({"draining", "acting", "checking"}, [])
-        assert (
-            site.type("n2", "air-gap.md", "meshd upgrade --from /media/usb", usb=tmp_path / V2).code
-            == 0
-        )
+        database = {"metadata": {"name": "db"}, "spec": {}, "status": {"readyReplicas": 1}}
+        request(site, "post", SETS, database)
+        at_each_phase(site, cut_power, f"meshd upgrade --from {tmp_path / V2} --drain")
+        assert [*site.versions().values()] == [V2] * 3
+        again = site.type("n2", "air-gap.md", "meshd upgrade --from /media/usb", usb=tmp_path / V2)
+        assert again.code == 0
 
         with site.one_server_at_a_time():
-            assert site.run("n1", "meshd reboot --all --detach").code == 0
-            assert at_each_phase(site, kill_leader, lambda: True) == phases
+            at_each_phase(site, kill_leader, "meshd reboot --all")
             assert sorted(site.shutdowns) == [(name, "reboot") for name in ("n1", "n2", "n3")]
             assert site.run("n1", "meshd upgrade --roll-back").code == 0
             site.wait_for_version(V1)

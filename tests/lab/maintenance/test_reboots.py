@@ -24,7 +24,7 @@ def test_a_site_fetches_k3s_pauses_reboots_and_powers_off(tmp_path: Path) -> Non
     with open_site(tmp_path, nodes=2, control_plane=1, nodes_max=2, repair_after="10s") as site:
         start(site)
         (server,), (worker,) = site.servers, {"n1", "n2"} - {*site.servers}
-        assert V1 in site.run(worker, "kubectl --version").out
+        assert V1 in site.run(worker, "k3s --version").out
         assert "MESH-4042" in site.run(worker, f"meshd reboot {server}").err
         site.wait_for_turns()
         assert site.run(server, f"meshd node pause {worker}").code == 0

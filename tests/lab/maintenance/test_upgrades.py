@@ -32,7 +32,7 @@ def test_one_command_upgrades_two_minor_versions_and_one_rolls_back(tmp_path: Pa
         for wrong in ("v1.34.9+k3s1", "v1.33.1+k3s1", "v1.99", f"{PATCH},{LAST}"):
             assert "MESH-508" in site.run(server, f"meshd upgrade --k3s {wrong}").err
         plan = site.type(server, "upgrade.md", "meshd upgrade --k3s v1.36 --dry-run")
-        assert " → ".join([V1, PATCH, NEXT, LAST]) in plan.out
+        assert f"{V1} → {PATCH} → {NEXT} → {LAST}" in plan.out
         assert site.releases.downloads(PATCH) == []
         assert site.type(server, "upgrade.md", "meshd upgrade --k3s v1.36").code == 0
         assert [*site.versions().values()] == [LAST, LAST]

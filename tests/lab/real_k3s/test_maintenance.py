@@ -86,7 +86,7 @@ def containers(site) -> set[str]:
 
 def test_the_first_start_needs_one_download(site) -> None:
     assert site.releases.downloads(VERSIONS[0]) == [""]
-    assert "coredns" in site.run(site.servers[0], "kubectl -n kube-system get pods").out
+    assert "coredns" in site.run(site.servers[0], "k3s kubectl -n kube-system get pods").out
 
 
 def test_an_upgrade_restarts_no_container(site) -> None:

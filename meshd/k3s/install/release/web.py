@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import AsyncIterator, Callable, Mapping
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 
@@ -83,9 +83,9 @@ class Web:
         """Return a small file."""
         content = bytearray()
         with trio.move_on_after(TIMEOUT_S):
-            async with self.get(url, headers) as response:
+            async with self.get(url, headers) as response, _body(response) as chunks:
                 require_success(url, response)
-                async for chunk in response.aiter_raw():
+                async for chunk in chunks:
                     content += chunk
                     if len(content) > limit_bytes:
                         raise DownloadError(url, f"it is larger than {limit_bytes >> 10} KiB")
@@ -95,7 +95,10 @@ class Web:
     async def download(self, url: str, part: PartialFile, headers: Headers | None = None) -> None:
         """Receive the rest of a file. The caller verifies it, and handles the errors of `part`."""
         resume = {"Range": f"bytes={part.size}-"} if part.size else {}
-        async with self.get(url, {**(headers or {}), **resume}) as response:
+        async with (
+            self.get(url, {**(headers or {}), **resume}) as response,
+            _body(response) as chunks,
+        ):
             if resume and response.status_code == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE:
                 return  # All bytes are here already.
             require_success(url, response)
@@ -103,8 +106,20 @@ class Web:
             if found is None or int(found[1]) != part.size:
                 part.discard()  # This server sends whole files.
             part.expect(int(found[2] if found else response.headers.get("content-length", 0)))
-            async for chunk in response.aiter_raw():
+            async for chunk in chunks:
                 await part.append(chunk)
+
+
+@asynccontextmanager
+async def _body(response: httpx.Response) -> AsyncIterator[AsyncIterator[bytes]]:
+    """Yield a response's chunks. Only a cancelled read closes all of httpx' nested generators."""
+    chunks = response.aiter_raw()
+    try:
+        yield chunks
+    finally:
+        with trio.move_on_after(0), suppress(httpx.HTTPError):
+            async for _ in chunks:
+                pass
 
 
 def require_success(url: str, response: httpx.Response) -> None:

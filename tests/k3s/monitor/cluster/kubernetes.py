@@ -11,7 +11,7 @@ import trio
 from meshd.domain.records import ChecksRecord
 from meshd.k3s.monitor.cluster.probe_selection import ProbeScope
 from meshd.k3s.monitor.cluster.probes import ClusterProbes
-from tests.k3s.fakes.pods import NOW_S, Json, pod
+from tests.k3s.harness.fakes.pods import NOW_S, Json, pod
 
 EVERYTHING = ProbeScope(
     dns=True, ingress=True, scheduler=True, kube_vip=True, reaches_services=True

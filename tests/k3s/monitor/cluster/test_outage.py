@@ -9,7 +9,7 @@ import pytest
 
 from meshd.k3s.monitor.cluster.outage import ESTIMATES_S, Loss, outages_of, with_outages
 from meshd.status.forecast import Scenario, forecast
-from tests.k3s.fakes.pods import Json, pod, pod_set, summarise, waiting
+from tests.k3s.harness.fakes.pods import Json, pod, pod_set, summarise, waiting
 from tests.status.test_model import node_in, seats, status_in, world_after
 
 N1 = Loss(node_names={"n1-aaaa"})

@@ -18,7 +18,7 @@ from meshd.k3s.monitor.cluster import dns, probes
 from meshd.k3s.monitor.cluster.grace import FAILOVER_S, OK, START_S
 from meshd.k3s.monitor.cluster.probe_selection import ProbeScope, scope_of
 from meshd.k3s.monitor.cluster.reasons import reason_in_events, reason_in_status
-from tests.k3s.fakes.pods import SECRET, Json, waiting
+from tests.k3s.harness.fakes.pods import SECRET, Json, waiting
 from tests.k3s.monitor.cluster.kubernetes import EVERYTHING, FakeCluster, system_pod
 from tests.timeouts import WAIT_MAX_S
 

@@ -7,7 +7,7 @@ import pytest
 from syrupy.assertion import SnapshotAssertion
 
 from meshd.k3s.client.pods import TIMEOUT_S
-from tests.k3s.fakes.pods import (
+from tests.k3s.harness.fakes.pods import (
     NOW_S,
     SECRET,
     Json,

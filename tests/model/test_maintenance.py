@@ -1,0 +1,18 @@
+"""The simulator of upgrades and reboots: some seeds, and each mutant. `make sim` runs more."""
+
+from __future__ import annotations
+
+import pytest
+
+from simulations.maintenance.mutants import MUTANTS, catch
+from simulations.maintenance.world import World
+
+
+def test_the_work_ends_and_never_takes_two_servers_down() -> None:
+    for seed in range(40):
+        World(seed).run()
+
+
+@pytest.mark.parametrize("name", MUTANTS)
+def test_a_mutant_is_caught(name: str) -> None:
+    assert catch(name) is not None
