@@ -19,7 +19,7 @@ test: setup
 
 # The unit tests that neither wait for sockets and processes nor search through seeds.
 QUICK = $(addprefix tests/,advice cli config daemon domain explain ledger node observe status \
-	k3s/client k3s/datadir k3s/failover k3s/handover k3s/launch k3s/membership k3s/reconcile k3s/upgrade)
+	k3s/client k3s/datadir k3s/failover k3s/handover k3s/launch k3s/maintenance k3s/membership k3s/reconcile k3s/upgrade)
 quick: check
 	$(PYTEST) -q -n 3 --dist loadfile -m "not lab and not lab_long" $(QUICK)
 

@@ -14,6 +14,7 @@ _WORD = re.compile(r"'([^']*)'")
 
 _DESTRUCTIVE = {
     *("down", "exclude", "forget", "kill", "remove", "reset", "set", "wipe"),
+    *("pause", "poweroff", "reboot", "--all", "--allow-removed-apis"),
     *("--all-but", "--cluster-id", "--confirm-dead", "--dead", "--disks-kept", "--erase"),
     *("--force", "--from-snapshot", "--k3s", "--readdress", "--roll-back", "--yes"),
 }
@@ -27,7 +28,7 @@ _EQUIVALENTS = {
     ("init", "install", "join"): "run `meshd up --config meshd.yaml`",
     ("delete", "leave", "remove", "uninstall"): "see docs/how-to/replace-a-machine.md",
     ("restore",): "see docs/how-to/back-up.md",
-    ("update", "upgrade"): "see docs/how-to/upgrade.md",
+    ("update", "drain", "cordon"): "see docs/how-to/upgrade.md",
 }
 """Subcommands that users know from other tools, with a hint on meshd's equivalent."""
 

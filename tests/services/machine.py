@@ -23,6 +23,7 @@ from tests.timeouts import WAIT_MAX_S
 ROOT = Path(__file__).parents[2]
 _HANGS_AFTER_S = 20.0  # A container without a PID 1 by then never gets one.
 _PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+_NO_CHANNELS = {"MESHD_K3S_CHANNELS": "http://127.0.0.1:1"}
 
 
 class Machine:
@@ -128,7 +129,7 @@ class Machine:
         """Run a shell command in the machine, as root."""
         return subprocess.run(
             ["nsenter", "--target", str(self._init_pid()), "--all", "sh", "-c", command],
-            env={"PATH": _PATH, "HOME": "/root", "LANG": "C.UTF-8"},
+            env={"PATH": _PATH, "HOME": "/root", "LANG": "C.UTF-8"} | _NO_CHANNELS,
             capture_output=True,
             text=True,
             check=False,

@@ -37,7 +37,8 @@ exec chroot "$1" /bin/env -i PATH=/usr/local/bin:/usr/bin:/bin HOME=/root sh -eu
 """
 
 START_K3S = """
-meshd config init /etc/meshd/config.d/meshd.yaml --control-plane 1 --nodes 1 --vip 10.88.0.50
+meshd config init /etc/meshd/config.d/meshd.yaml --k3s none \
+    --control-plane 1 --nodes 1 --vip 10.88.0.50
 meshd config validate
 meshd daemon >/log 2>&1 &
 meshd k3s-supervisor >>/log 2>&1 &
