@@ -51,7 +51,7 @@ def test_three_machines_form_a_cluster_by_the_tutorial_alone(
     assert main(words[1:]) == 0
     with machines(3) as three, ExitStack() as stack:
         with kernel.inside_network(NAMESPACES / three[0].network):
-            mirror = ReleaseServer(tmp_path, "10.88.0.1")
+            mirror = ReleaseServer(tmp_path, "10.88.0.11")
         stack.enter_context(serving(mirror)).publish(VERSION, k3s)
         config = with_setting(Path("meshd.yaml").read_text(), "k3s_source", mirror.source)
         install, up = (f"cd /root && {line}" for line in step(2))

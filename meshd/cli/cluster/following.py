@@ -15,7 +15,7 @@ POLL_S = 1.0
 UNAVAILABLE_S = 300.0
 """Time for which this server's meshd or k3s may be away, as during its own turn."""
 
-STOPPED_S = 15.0
+STOPPED_S = 25.0
 """Time for which a stop must last: the leader sees a new request only at its next poll."""
 
 detach_option = click.option(

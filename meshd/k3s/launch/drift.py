@@ -11,7 +11,7 @@ from __future__ import annotations
 import glob
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from ipaddress import ip_address
 from pathlib import Path
 
@@ -137,7 +137,8 @@ def must_switch_now(
     if binaries.cached is None or desired.seat == "none":
         return False
     if loops:
-        return judge_upgrade(binaries.version, binaries, paths, desired).why != ""
+        offered = replace(binaries, is_held=False)  # Waiting for an image would keep k3s down.
+        return judge_upgrade(binaries.version, offered, paths, desired).why != ""
     has_begun = paths.may_have_joined if desired.seat == "worker" else paths.etcd_log.exists()
     if has_begun:
         return False

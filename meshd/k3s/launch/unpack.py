@@ -100,7 +100,7 @@ def remove_unused_releases(paths: K3sPaths) -> None:
     data = _bin_dir(paths).parent
     used: set[str] = set()
     for link in (data / "current", data / "previous", *Path("/proc").glob("[0-9]*/exe")):
-        with suppress(FileNotFoundError, ProcessLookupError):
+        with suppress(OSError):  # A kernel thread, or a process that has just ended.
             used.update(link.readlink().parts)
     for directory in data.glob("*"):
         name = directory.name.removesuffix("-tmp")

@@ -27,6 +27,7 @@ from meshd.host.pacing import Backoff, Wakeup, next_poll, size_factor
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.install.cgroups import has_only_v1
 from meshd.k3s.install.preflight import lacks_selinux_policy, nearest_existing
+from meshd.k3s.install.release.web import TIMEOUT_S
 from meshd.k3s.maintenance import power
 from meshd.k3s.maintenance.checks import SPACE_MIN_BYTES
 from meshd.k3s.maintenance.installer import Installer
@@ -87,7 +88,7 @@ class MaintenanceAgent:
         self._wakeups = Wakeup(), Wakeup(), Wakeup()
         self._installing = trio.CancelScope()
         self._problem: Problem | None = None
-        self._failures, self._is_new = 0, False
+        self._failures, self._tried_at, self._is_new = 0, 0.0, False
         self._unused = self._removed_api = self._reboot_error = ""
         self._metrics_due = "", 0.0  # The version last checked, and when to check it again.
         self._power_off_since: float | None = None
@@ -137,7 +138,7 @@ class MaintenanceAgent:
                 before.versions,
                 before.rate_bytes_per_s,
             ):
-                self._problem = None
+                self._problem, self._failures = None, 0
                 self._installing.cancel()
             if order.holds != self._k3s.restarts.cache.is_held:
                 self._k3s.restarts.cache.is_held = order.holds
@@ -154,24 +155,28 @@ class MaintenanceAgent:
 
     async def _install_safely(self) -> float | None:
         """Run `_install`, and keep its error for the record; return the back-off after one."""
-        before = self._problem
+        before, problem, self._tried_at = self._problem, None, trio.current_time()
         try:
             with trio.CancelScope() as self._installing:
                 await self._install()
         except MeshdError as error:
-            self._problem = Problem(error.code, printable(error.what))
+            problem = Problem(error.code, printable(error.what))
         except OSError as error:
-            self._problem = Problem("MESH-5080", printable(f"a write failed: {error_text(error)}"))
-        else:
-            self._problem, self._failures = None, 0
+            problem = Problem("MESH-5080", printable(f"a write failed: {error_text(error)}"))
+        self._failures = self._failures + 1 if problem else 0
+        self._problem = problem if self._failures > 1 else None  # One failure needs no operator.
         if self._problem != before:
             self._wakeups[-1].set()
-        if self._problem is None:
+        if problem is None:
             return None
-        self._failures += 1
-        return _RETRY.delay_s(
-            min(self._failures, 2) if self.installer.fetcher.signers else self._failures
-        )
+        awaits_bundle = problem.code == "MESH-5082" and self.installer.fetcher.signers
+        return _RETRY.delay_s(1 if awaits_bundle else self._failures)
+
+    @property
+    def _open_problem(self) -> Problem | None:
+        """The last attempt's error, unless the next attempt has been receiving for a while."""
+        fetch, lasts_s = self.installer.fetcher.progress, trio.current_time() - self._tried_at
+        return None if fetch and fetch.received_bytes and lasts_s > 2 * TIMEOUT_S else self._problem
 
     async def _install(self) -> None:
         node, installer, order = self._daemon.node, self.installer, self._order
@@ -281,8 +286,8 @@ class MaintenanceAgent:
                 await self._daemon.publish(self._record(), self._findings())
 
     def _findings(self) -> Iterator[Finding]:
-        if self._problem is not None and self._is_new:
-            yield Finding(code=self._problem.code, text=self._problem.text)
+        if (problem := self._open_problem) is not None and self._is_new:
+            yield Finding(code=problem.code, text=problem.text)
         if self._unused:
             yield Finding(code="MESH-5092", severity="warning", text=self._unused)
 
@@ -311,7 +316,7 @@ class MaintenanceAgent:
             fetched=tuple(filter(installer.has_fetched, self._order.versions)),
             prepared=installer.prepared,
             snapshot=step if step and has_fresh_snapshot(self._paths, step) else "",
-            problem=self._problem,
+            problem=self._open_problem,
             installed=printable(bare_version(binaries.installed_version)),
             known_good=self._known_good,
             can_roll_back=bool(binaries.cached)

@@ -137,6 +137,7 @@ class Installer:
         """Allow a rejected version again, once for each new value of the counter."""
         if retry > self.retry:
             self.probation.clear_rejection()
+            self.fetcher.wrong_at_source.clear()
             make_directory(self.store.directory, mode=0o700)
             write_atomic(self._retry_file, b'{"retry": %d}' % retry)
 

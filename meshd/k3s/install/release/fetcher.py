@@ -38,6 +38,9 @@ ANNOUNCE_S = 4.0
 TAKE_OVER_S = 120.0
 """Time without progress after which the next machine of a site begins to download."""
 
+WRONG_SOURCE_S = 6 * 3600.0
+"""Time before a file with a wrong sum is downloaded again: the line may be metered."""
+
 _POLL_S = 0.5
 _SOURCE = "the download server"
 
@@ -74,6 +77,7 @@ class Fetcher:
     rate_bytes_per_s: int = 0
     progress: Fetch | None = None
     senders: set[str] = field(default_factory=set)  # Of the release that was fetched last.
+    wrong_at_source: dict[File, tuple[float, str]] = field(default_factory=dict)  # Until, and why.
 
     async def fetch(self, version: str) -> Manifest:
         """Make a release complete in the store. Raises MeshdError or OSError."""
@@ -120,6 +124,8 @@ class Fetcher:
     async def _fetch_file(self, manifest: Manifest, file: File) -> None:
         """Try each sender in turn, until one has delivered the file."""
         failed: dict[NodeId | None, str] = {}  # None stands for the source.
+        if (wrong := self.wrong_at_source.get(file)) and trio.current_time() < wrong[0]:
+            failed[None] = wrong[1]
         while True:
             self.progress = Fetch(version=manifest.version)
             await self._wait_for_site(manifest.version, file, failed)
@@ -154,7 +160,10 @@ class Fetcher:
                     await self.transfer.download(peer.node, file.sha256, part)
                 await part.finish()
             except WrongContent as error:
-                return "" if is_mixed else f"from {sender}, {error.what}"
+                why = "" if is_mixed else f"from {sender}, {error.what}"
+                if why and peer is None:
+                    self.wrong_at_source[file] = trio.current_time() + WRONG_SOURCE_S, why
+                return why
             except MeshdError as error:
                 if peer is not None or part.size <= before:
                     return f"from {sender}, {error.what}"

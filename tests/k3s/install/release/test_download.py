@@ -72,6 +72,8 @@ async def test_a_wrong_sum_is_refused_until_it_is_corrected(machine, releases, g
     releases.files[SUMS] = f"{'0' * 64}  k3s\n".encode()
     assert (await refusal(machine)).render() == golden
     assert not any(machine.store.directory.glob("*.part"))
+    await refusal(machine)
+    assert releases.downloads(V1) == [""]
     assert releases.publish(V1) == await fetched(machine)
 
 
