@@ -204,7 +204,9 @@ def _headline(counts: Counter[str], worst: str) -> Json:
         "bad": count("bad", "cluster needs attention", "clusters need attention"),
         "silent": count("silent", "cluster is unreachable", "clusters are unreachable"),
         "well": count("well", "cluster is healthy", "clusters are healthy"),
-        "wait": count("wait", "is recovering", "are recovering"),
+        "wait": count(
+            "wait", "is recovering or in maintenance", "are recovering or in maintenance"
+        ),
         "forming": count("forming", "is forming", "are forming"),
         "closed": count("closed", "is closed", "are closed"),
         "expected": count("expected", "has not reported yet", "have not reported yet"),

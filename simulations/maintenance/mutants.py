@@ -56,12 +56,12 @@ MUTANTS: dict[str, tuple[str, object]] = {
 }
 
 
-def catch(name: str) -> int | None:
+def catch(name: str, start: int = 0) -> int | None:
     """Return the first seed that fails with a mutant, or None."""
     target, broken = MUTANTS[name]
     owner, _, attribute = target.rpartition(".")
     with patched([(resolve_name(owner), attribute, broken)]):
-        for seed in range(SEEDS_MAX):
+        for seed in range(start, SEEDS_MAX):
             try:
                 World(seed).run()
             except InvariantError:

@@ -5,6 +5,12 @@ The list of untested codes may only shrink.
 
 ELSEWHERE = {
     "tests/cli/internal/test_kairos_provider.py": "MESH-1073 MESH-1074",
+    "tests/cli/setup/test_bundle.py": "MESH-5042 MESH-5081 MESH-5082",
+    "tests/k3s/maintenance/test_installer.py": "MESH-5092",
+    "tests/k3s/maintenance/test_rules.py": "MESH-5087 MESH-5089 MESH-5090",
+    "tests/lab/maintenance/test_reboots.py": "MESH-5083 MESH-5091",
+    "tests/lab/maintenance/test_upgrades.py": "MESH-5084",
+    "tests/lab/real_k3s/test_maintenance.py": "MESH-5088",
     "tests/k3s/launch/test_server_token.py": "MESH-5060",
     "tests/lab/network/test_addresses.py": "MESH-6026",
     "tests/lab/network/test_interfaces.py": "MESH-3111 MESH-3112 MESH-3113",

@@ -161,10 +161,11 @@ def lab_harness() -> Iterator[LabHarness]:
     try:
         yield bench
         exits = bench.unexpected_exits()
+        logs = [bench.paths.node(name).log.read_text(errors="replace") for name in exits]
     finally:
         lifecycle.down(bench.paths)
     assert cleanup.leftovers(bench.paths) == ()
-    assert exits == []
+    assert exits == [], "\n".join(logs)
 
 
 @pytest.fixture

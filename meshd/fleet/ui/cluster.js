@@ -50,7 +50,7 @@ function days(changes, now) {
       h("i", { class: `is-${state}`, title: `${day.format(from)}: ${state ? `it ${WAS[state]}` : "no data"}` }))));
 }
 
-const WAS = { well: "was healthy", wait: "was forming or recovering", silent: "was unreachable", bad: "needed attention" };
+const WAS = { well: "was healthy", wait: "was forming, recovering or in maintenance", silent: "was unreachable", bad: "needed attention" };
 
 const table = (pairs) => h("dl", {}, pairs.map(([name, value]) => value && h("div", {}, h("dt", {}, name), h("dd", {}, withCode(value)))));
 

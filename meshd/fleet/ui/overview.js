@@ -76,7 +76,7 @@ function region({ name, counts, shops: clusters }, hasLabels) {
     })) : h("p", { class: "tally" }, others.map((state) => h("span", {}, mark(state), h("b", {}, number(counts[state])), TALLIED[state]))));
 }
 
-const TALLIED = { well: "healthy", wait: "recovering", forming: "forming", silent: "unreachable", bad: "in need of attention", closed: "closed", expected: "yet to report" };
+const TALLIED = { well: "healthy", wait: "recovering or in maintenance", forming: "forming", silent: "unreachable", bad: "in need of attention", closed: "closed", expected: "yet to report" };
 
 function maintenanceItem({ text, count, shops: clusters }) {
   const listed = (some) => h("ul", { class: "names" }, some.map(([slug, name, remark]) => h("li", {}, clusterLink(slug, name), remark && ` (${remark})`)));

@@ -8,7 +8,7 @@ export const day = format({ day: "numeric", month: "short" });
 export const fullDay = format({ dateStyle: "medium" });
 
 export const STATES = {
-  well: "is healthy", wait: "is recovering", forming: "is forming", silent: "is unreachable", bad: "needs attention",
+  well: "is healthy", wait: "is recovering or in maintenance", forming: "is forming", silent: "is unreachable", bad: "needs attention",
   closed: "is closed", expected: "has not reported yet",
 };
 

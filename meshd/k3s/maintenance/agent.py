@@ -89,7 +89,8 @@ class MaintenanceAgent:
         self._installing = trio.CancelScope()
         self._problem: Problem | None = None
         self._failures, self._tried_at, self._is_new = 0, 0.0, False
-        self._unused = self._removed_api = self._reboot_error = ""
+        self._unused: Finding | None = None
+        self._removed_api = self._reboot_error = ""
         self._metrics_due = "", 0.0  # The version last checked, and when to check it again.
         self._power_off_since: float | None = None
         self._obeyed = NO_ORDER  # The last order for which it has rebooted or handed over.
@@ -289,7 +290,7 @@ class MaintenanceAgent:
         if (problem := self._open_problem) is not None and self._is_new:
             yield Finding(code=problem.code, text=problem.text)
         if self._unused:
-            yield Finding(code="MESH-5092", severity="warning", text=self._unused)
+            yield self._unused
 
     def _record(self) -> MaintenanceRecord:
         node, installer, store = self._daemon.node, self.installer, self.installer.store

@@ -27,6 +27,7 @@ from meshd.k3s.launch.environment import download_env, proxy_for
 from meshd.k3s.launch.unpack import remove_unused_releases
 from meshd.k3s.upgrade.binary_rollback import BinaryProbation
 from meshd.supervisor.procfs import read_json
+from roles import Finding
 
 
 def web_of(settings: Settings | None) -> Web:
@@ -165,19 +166,20 @@ class Installer:
                 return path
         return None
 
-    async def yield_to_system(self, *, is_pinned: bool) -> str:
-        """Use the system's k3s again if it is newer; if pinned, only describe it."""
+    async def yield_to_system(self, *, is_pinned: bool) -> Finding | None:
+        """Use the system's k3s again if it is newer; if pinned, only report it."""
         if not self.store.selected.exists():
-            return ""
+            return None
         system = find_binary(self._paths, os.environ)
         version = await self.version_of(system)
         if not is_newer(version, await self.version_of(self.store.selected)):
-            return ""
+            return None
         if is_pinned:
-            return f"k3s {version} at {system} is not used: the cluster names its own version"
+            text = f"k3s {version} at {system} is not used: the cluster names its own version"
+            return Finding(code="MESH-5092", severity="warning", text=text)
         await trio.to_thread.run_sync(remove_file, self.store.selected)
         self._on_change()
-        return ""
+        return None
 
     async def prune(self, known_good: str) -> None:
         """Delete the files of older releases, once for each version that has proved to work."""

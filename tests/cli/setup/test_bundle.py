@@ -61,13 +61,25 @@ def test_a_stick_installs_one_machine_with_files_for_all(write_bundle, meshd, ma
 
 
 @pytest.mark.parametrize("code", ["MESH-5042", "MESH-5082"])
-def test_a_damaged_or_foreign_stick_changes_nothing(write_bundle, meshd, machine, code) -> None:
+def test_a_damaged_or_foreign_stick_changes_nothing(
+    write_bundle, meshd, machine, daemon, code
+) -> None:
     meshd("admin-key", "new", "other.key")
     write_bundle(*["--key", "other.key"] * (code == "MESH-5082"))
     if code == "MESH-5042":
         (STICK / V1 / "k3s").write_bytes(fake_binary(V2))
     assert code in meshd(*UP_WITH_STICK).err
     assert (machine.is_untouched(), (machine.folder / "state").exists()) == (True, False)
+    assert (write_bundle().code, meshd(*UP_WITH_STICK).code) == (0, 0)
+
+
+def test_a_bundle_must_have_every_step_of_an_upgrade(write_bundle, meshd, releases) -> None:
+    releases.publish("v1.35.1+k3s1")
+    upgrade = "upgrade", "--from", str(STICK), "--k3s", "v1.34..v1.35", "-o", "json"
+    write_bundle("--k3s", "v1.35")
+    assert "MESH-5081" in meshd(*upgrade).err
+    write_bundle("--k3s", "v1.34..v1.35")
+    assert json.loads(meshd(*upgrade).out)["data"] == {"k3s": f"{V1} v1.35.1+k3s1"}
 
 
 def test_an_interrupted_bundle_lists_nothing_and_is_resumed(write_bundle, releases) -> None:

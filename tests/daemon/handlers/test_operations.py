@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import cast
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -14,11 +14,9 @@ from syrupy.assertion import SnapshotAssertion
 from ledger import Signer, encode_entry, sign_entry
 from meshd.api import ExcludeRequest
 from meshd.daemon.handlers.operations import CommandHandler
-from meshd.daemon.handlers.tokens import TokenHandler
 from meshd.domain.events import Channel, Connected, Received
 from meshd.errors import MeshdError
 from meshd.explain import NoSuchNode
-from meshd.k3s.controller import K3sCluster
 from tests.daemon.driven import FACTS, NETWORK, Bench, moment
 
 OTHER_SIGNER = Signer(Ed25519PrivateKey.from_private_bytes(b"\x09" * 32))
@@ -49,7 +47,7 @@ def phase_of(bench: Bench) -> str:
 
 def operations_of(bench: Bench) -> CommandHandler:
     return CommandHandler(
-        bench.driver, cast(K3sCluster, None), cast(TokenHandler, None), read_moment=moment
+        bench.driver, SimpleNamespace(membership=None), None, None, read_moment=moment
     )
 
 

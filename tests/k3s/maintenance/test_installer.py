@@ -96,7 +96,8 @@ async def test_a_newer_k3s_of_the_system_is_used_unless_one_is_pinned(installer,
     for system, is_pinned, used in ((V1, False, V2), (V3, True, V2), (V3, False, V3)):
         put(tmp_path / "system", system)
         warning = await installer.yield_to_system(is_pinned=is_pinned)
-        assert (await installed(installer), bool(warning)) == (used, is_pinned)
+        assert await installed(installer) == used
+        assert (warning and warning.code) == ("MESH-5092" if is_pinned else None)
 
 
 async def test_pruning_keeps_the_previous_release_and_the_users_images(installer, paths) -> None:

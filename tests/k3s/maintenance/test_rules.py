@@ -93,6 +93,11 @@ def test_a_machine_that_holds_an_upgrade_up_is_named(name, fields, code, golden)
     assert progress.message == golden
 
 
+def test_an_operator_can_allow_a_removed_api() -> None:
+    view = change(cluster(k3s=(V2, V3), allow_removed_apis=True), "s3", removed_api="cronjobs")
+    assert settle(view)[1].upgrade == "s1"
+
+
 def test_a_gap_after_the_clusters_version_is_a_finding() -> None:
     assert decide(cluster(k3s=("v1.36.1+k3s1",))).progress.code == "MESH-5081"
 
@@ -131,6 +136,7 @@ def test_the_gate_waits_only_for_workloads_that_were_complete(golden) -> None:
     assert order.progress.message == golden
     assert settle(view, degraded={"old": 0, "new": 1})[1].upgrade == "s2"
     assert settle(view, spec=Spec(k3s=(V2,), retry=1))[1].upgrade == "s2"
+    assert settle(view, state=_resume(view, view.state, [view.find("s1")]))[1].upgrade == "s2"
 
 
 def test_a_k3s_that_cannot_be_rolled_back_stops_the_upgrade() -> None:

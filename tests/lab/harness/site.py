@@ -120,8 +120,14 @@ class Site:
 
     def wait_for_turns(self) -> dict:
         """Wait until no turn is open or requested, and return the stored state."""
-        self.wait("the last turn", lambda: (s := self.stored()) is not None and {*s} <= {"results"})
-        return self.stored()
+        seen = []
+
+        def is_idle() -> bool:
+            seen.append(self.stored())
+            return seen[-1] is not None and {*seen[-1]} <= {"results"}
+
+        self.wait("the last turn", is_idle)
+        return seen[-1]
 
     def wait(self, what: str, find) -> None:
         self.bench.wait_until(what, find, limit_s=LIMIT_S)

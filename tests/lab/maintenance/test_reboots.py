@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from meshd.k3s.maintenance.spec import CONFIG_MAPS, NAME, config_map
 from simulations.lab.node.enter import init_pid
 from tests.lab.harness.site import open_site
 
@@ -20,6 +21,17 @@ def start(site) -> None:
     site.boot()
 
 
+def check_a_mistake_is_reported_until_corrected(site, name: str) -> None:
+    def is_reported() -> bool:
+        return any(one["code"] == "MESH-5083" for one in site.statuses()[name]["health"])
+
+    with site.cluster.connect() as api:
+        api.post(CONFIG_MAPS, config_map({"window": "at night"}))
+        site.wait("the finding", is_reported)
+        api.patch(f"{CONFIG_MAPS}/{NAME}", {"data": {"window": "02:00-02:01"}})
+        site.wait("its end", lambda: not is_reported())
+
+
 def test_a_site_fetches_k3s_pauses_reboots_and_powers_off(tmp_path: Path) -> None:
     with open_site(tmp_path, nodes=2, control_plane=1, nodes_max=2, repair_after="10s") as site:
         start(site)
@@ -27,6 +39,7 @@ def test_a_site_fetches_k3s_pauses_reboots_and_powers_off(tmp_path: Path) -> Non
         assert V1 in site.run(worker, "k3s --version").out
         assert "MESH-4042" in site.run(worker, f"meshd reboot {server}").err
         site.wait_for_turns()
+        check_a_mistake_is_reported_until_corrected(site, worker)
         assert site.run(server, f"meshd node pause {worker}").code == 0
         assert site.cordoned() == [worker]
         assert "MESH-5091" in site.run(server, "meshd reboot --all").err

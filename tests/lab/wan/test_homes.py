@@ -204,7 +204,7 @@ def test_symmetric_nats_need_one_publicly_reachable_node(
     start(built, "n1")
     bench.wait_until("the relay", lambda: paths(built, "r1") == {"n1": "direct", "r2": "relay"})
     print_link_time(built, "n1", "r1", "r2")
-    assert finding(built, "r1", "MESH-3361") == ""
+    bench.wait_until("the next health check", lambda: not finding(built, "r1", "MESH-3361"))
 
 
 @pytest.mark.parametrize(("other", "upnp"), [(KEEPS, True), (CHANGES, False)])
