@@ -23,8 +23,8 @@ from meshd.config.token import (
     read_expiry,
     read_limits,
 )
-from meshd.domain.cidr import Range, overlapping
 from meshd.domain.crypto.kdf import derive
+from meshd.domain.net.cidr import Range, overlapping
 
 __all__ = [
     "Capability",

@@ -12,9 +12,9 @@ from meshd.config.schema.keys import KEYS, KubeVip, Settings
 from meshd.config.sources.files import read_small_text
 from meshd.config.validate.check import CheckedConfig
 from meshd.config.validate.k3s_arguments import located_args
-from meshd.domain.cidr import OVERLAY, OVERLAY_RANGE, Range, overlapping
 from meshd.domain.k3s_flags import DEFAULTS, disabled_components
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.cidr import OVERLAY, OVERLAY_RANGE, Range, overlapping
+from meshd.domain.net.multiaddr import parse_tcp_address
 
 K3S_CONFIG_DIR = Path("/etc/rancher/k3s")
 _WRITTEN_BY_MESHD = "50-meshd.yaml"

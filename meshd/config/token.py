@@ -19,7 +19,7 @@ from meshd.config.edgevpn import read_edgevpn_token
 from meshd.config.schema.keys import Capability, Network
 from meshd.domain.crypto import codex32 as checksum
 from meshd.domain.crypto.kdf import WORDS, network_id_from
-from meshd.domain.multiaddr import HOST_KINDS, TcpAddress, parse_tcp_address
+from meshd.domain.net.multiaddr import HOST_KINDS, TcpAddress, parse_tcp_address
 from meshd.domain.times import format_day
 from meshd.errors import ConfigError, UsageError
 from roles import VOTES_MAX, Bounds

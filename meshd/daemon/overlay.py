@@ -17,7 +17,7 @@ import trio
 from ledger import NodeId
 from meshd.config import Settings, derive
 from meshd.daemon.driver import NodeRef
-from meshd.domain.cidr import OVERLAY, Range
+from meshd.domain.net.cidr import OVERLAY, Range
 from meshd.errors import MeshdError
 from meshd.health.cidr_overlap import read_overlaps
 from meshd.host.net.interfaces import IpInterface, own_interfaces, read_interfaces

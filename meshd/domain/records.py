@@ -318,7 +318,7 @@ _Listens = Annotated[tuple[Text, ...], msgspec.Meta(max_length=32)]
 class PortsRecord(msgspec.Struct, frozen=True, kw_only=True):
     """`node/<id>/ports`: the ports that this node listens on, and those that it cannot reach."""
 
-    listens: _Listens = ()  # Keys of `meshd.domain.ports.REQUIRED_PORTS`, such as `tcp/6443`.
+    listens: _Listens = ()  # Keys of `meshd.domain.net.ports.REQUIRED_PORTS`, such as `tcp/6443`.
     closed: Annotated[tuple[ClosedPort, ...], msgspec.Meta(max_length=CLOSED_MAX)] = ()
     firewall: Text = ""  # The local firewall, as `firewall_command` takes it; detected lazily.
     vxlan_answers: bool = False  # Another machine has answered through flannel's VXLAN.

@@ -4,7 +4,7 @@ Each cause cites its evidence: a setting with file and line, a ledger entry, or 
 May import `meshd.status`, `node`, `domain` and `errors`, and `roles` and `ledger`.
 """
 
-from meshd.domain.contacts import Contact, SeenAt, TriedWay
+from meshd.domain.net.contacts import Contact, SeenAt, TriedWay
 from meshd.explain.model import Cause, Explanation, Given, Refused, Setting, Topic
 from meshd.explain.topics import TOPICS, NoSuchNode, explain, named
 

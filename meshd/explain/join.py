@@ -6,7 +6,7 @@ Each step depends on the one before it, so the first incomplete step is the diag
 from __future__ import annotations
 
 from ledger import NodeId
-from meshd.domain.contacts import Contact
+from meshd.domain.net.contacts import Contact
 from meshd.domain.records import describe_wait
 from meshd.explain.evidence import entries, last_seat_change, listed, names, own_entry, record_of
 from meshd.explain.model import Cause, Explanation, Given, Refused, Subject

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from ledger import NodeId
-from meshd.domain.contacts import Contact
+from meshd.domain.net.contacts import Contact
 
 Topic = Literal["role", "genesis", "join", "vip", "path", "repair"]
 

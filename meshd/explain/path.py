@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from ledger import NodeId
-from meshd.domain.contacts import Contact
+from meshd.domain.net.contacts import Contact
 from meshd.domain.records import RELAYS_MAX, RelayPath
 from meshd.explain.evidence import listed, own_entry
 from meshd.explain.model import Cause, Explanation, Given, Subject

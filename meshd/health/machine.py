@@ -14,8 +14,8 @@ import trio
 
 from ledger import NodeId
 from meshd.config import Settings
-from meshd.domain.cidr import OVERLAY
-from meshd.domain.ports import API_PORT, SERVER_PORTS
+from meshd.domain.net.cidr import OVERLAY
+from meshd.domain.net.ports import API_PORT, SERVER_PORTS
 from meshd.health.cidr_overlap import INELIGIBLE, Overlap, read_overlaps
 from meshd.health.disk_space import full_disk_findings, space_requirements
 from meshd.health.stale_vip import StaleVipCheck

@@ -18,8 +18,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import trio
 
 from meshd.config import Settings
-from meshd.domain.multiaddr import parse_tcp_address
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.multiaddr import parse_tcp_address
+from meshd.domain.net.ports import API_PORT
 from meshd.domain.text import join_names
 from meshd.health.doctor_rows import NO_ROOT, CheckResult
 from meshd.health.machine import MachineChecks

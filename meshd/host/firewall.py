@@ -76,7 +76,7 @@ class _Ruleset(msgspec.Struct):
 
 
 async def find_firewall(own: str | None = None, ufw: Path = UFW) -> str:
-    """Return the active firewall as `meshd.domain.ports.firewall_command` takes it, or "".
+    """Return the active firewall as `meshd.domain.net.ports.firewall_command` takes it, or "".
 
     Args:
         own: this machine's node address, which selects the interface and the IP family.

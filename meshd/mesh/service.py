@@ -18,10 +18,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ledger import Moment, NodeId
 from meshd.config.schema.key_type import Discovery
 from meshd.config.schema.keys import Network, RelayService
-from meshd.domain.contacts import Contact, SeenAt
 from meshd.domain.contracts import EventSink
 from meshd.domain.events import Channel, Seal, SecretSealed, TokenRotated
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.contacts import Contact, SeenAt
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.errors import MeshdError
 from meshd.mesh.auth.handshake import EXHAUSTED, TIMEOUT_S
 from meshd.mesh.auth.keyring import Keyring

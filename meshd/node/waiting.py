@@ -11,7 +11,7 @@ from typing import Literal
 
 from ledger import NodeId
 from meshd.domain.events import DesiredState, K3sObserved
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.domain.records import RELAYS_MAX, Unready, describe_wait
 from meshd.domain.text import join_names
 from meshd.node.checks.ports import kept_out

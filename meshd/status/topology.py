@@ -14,7 +14,7 @@ import msgspec
 
 from ledger import Entry, Moment, NodeId
 from meshd.domain.history import TIME_MAX_MS
-from meshd.domain.ports import common_network
+from meshd.domain.net.ports import common_network
 from meshd.domain.records import Facts, LinkRecord
 from meshd.node import Directory, Known, Node, current_links
 from meshd.status.headline import headline_of, sites_in

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from meshd.config.schema.key_type import LISTEN_DEFAULT
-from meshd.domain.ports import (
+from meshd.domain.net.ports import (
     API_PORT,
     REQUIRED_PORTS,
     SERVER_PORTS,

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshd.domain.ports import ETCD_PORT
+from meshd.domain.net.ports import ETCD_PORT
 from meshd.k3s.client.etcd import move_leader, promote_member
 from meshd.k3s.client.member_list_parser import learners_of
 from tests.fake_k3s.conftest import QUICK

@@ -18,7 +18,7 @@ from syrupy.assertion import SnapshotAssertion
 
 from ledger import NodeId
 from meshd.domain.events import Channel, Connected, Disconnected, LinkObserved, Received
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.errors import MeshdError, remedy
 from meshd.host.clock import read_moment
 from meshd.mesh import service

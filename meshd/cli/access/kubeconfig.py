@@ -24,7 +24,7 @@ from meshd.cli.access.kubeconfig_file import Access, ParseError
 from meshd.cli.client import Client
 from meshd.cli.cluster.status import is_gone
 from meshd.cli.output import cell, hint, read_input, run_dir_option
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.errors import MeshdError, NotPermitted, UsageError
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from meshd.cli.client import Client
 from meshd.cli.cluster.status import is_gone, server_count
 from meshd.cli.options import duration
 from meshd.cli.output import ProgressBar, cell, hint, run_dir_option
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.domain.times import format_span
 from meshd.errors import DaemonUnreachable, TimedOut
 

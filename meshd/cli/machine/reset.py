@@ -17,7 +17,7 @@ from meshd.cli.client import Client
 from meshd.cli.cluster.status import server_count
 from meshd.cli.options import confirm, state_dir_option, yes_option
 from meshd.cli.output import run_dir_option
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.errors import MeshdError, NotPermitted, UsageError
 
 if TYPE_CHECKING:

@@ -29,8 +29,8 @@ from meshd.config.schema.key_type import (
     keys_in,
     setting,
 )
-from meshd.domain.cidr import OVERLAY_RANGE, Range
 from meshd.domain.k3s_flags import critical_settings
+from meshd.domain.net.cidr import OVERLAY_RANGE, Range
 from roles import Bounds, RoleWish
 from roles.membership.token_limits import Limits
 

@@ -31,7 +31,7 @@ from meshd.domain.crypto import signers
 from meshd.domain.crypto.age import looks_private, read_public_key
 from meshd.domain.k3s_flags import SECRET_VALUE
 from meshd.domain.k3s_versions import RELEASE_PATTERN, is_release
-from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
+from meshd.domain.net.multiaddr import TcpAddress, parse_tcp_address
 from meshd.domain.times import DURATION_PATTERN, parse_duration
 
 T = TypeVar("T")

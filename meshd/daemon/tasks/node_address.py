@@ -20,7 +20,7 @@ import trio
 
 from ledger import NodeId
 from meshd.config import Settings
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.health.machine import seed_addresses
 from meshd.host.machine import NodeAddress, find_local_address, local_addresses, read_node_addresses
 from meshd.mesh.dial.address_book import parse_addresses

@@ -13,7 +13,7 @@ import trio
 
 from meshd.api import ResetRequest
 from meshd.daemon.driver import Driver, Log
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.errors import MeshdError
 from meshd.host.machine import local_addresses
 from meshd.host.net.interfaces import own_interfaces, read_interfaces

@@ -11,7 +11,12 @@ from collections.abc import Mapping
 
 import trio
 
-from meshd.domain.ports import PODS_DEFAULT, SERVICES_DEFAULT, firewall_command, persistence_advice
+from meshd.domain.net.ports import (
+    PODS_DEFAULT,
+    SERVICES_DEFAULT,
+    firewall_command,
+    persistence_advice,
+)
 from meshd.host.firewall import BRIDGE, blocks_pod_traffic, find_firewall
 from meshd.host.machine import find_local_address
 from meshd.host.net.interfaces import read_interfaces

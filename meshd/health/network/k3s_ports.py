@@ -15,8 +15,8 @@ import trio
 
 from meshd.domain.contracts import EventSink
 from meshd.domain.events import PublishRecord
-from meshd.domain.multiaddr import parse_tcp_address
-from meshd.domain.ports import MESH_PORT, REQUIRED_PORTS, VXLAN_PORT
+from meshd.domain.net.multiaddr import parse_tcp_address
+from meshd.domain.net.ports import MESH_PORT, REQUIRED_PORTS, VXLAN_PORT
 from meshd.domain.records import (
     CLOSED_MAX,
     ClosedPort,

@@ -14,8 +14,8 @@ import trio
 from msgspec import structs
 
 from meshd.config import Settings
-from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
-from meshd.domain.ports import (
+from meshd.domain.net.multiaddr import TcpAddress, parse_tcp_address
+from meshd.domain.net.ports import (
     MESH_PORT,
     PODS_DEFAULT,
     SERVICES_DEFAULT,

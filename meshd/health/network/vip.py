@@ -10,7 +10,7 @@ from ipaddress import IPv4Address, IPv4Network, ip_address, ip_network
 
 import trio
 
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.domain.records import VipPath, printable
 from meshd.health.network.path import probe_path
 from meshd.host.cpu_speed import slowdown

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from meshd.domain.ports import ETCD_PORT, api_url
+from meshd.domain.net.ports import ETCD_PORT, api_url
 from meshd.k3s.client.polling import REQUEST_TIMEOUT_S
 from meshd.k3s.client.transport import tls_context
 

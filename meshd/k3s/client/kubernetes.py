@@ -7,7 +7,7 @@ from http import HTTPStatus
 
 import msgspec
 
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.k3s.client.server import MemberList, ServerApi
 from meshd.k3s.client.transport import NoResponse, basic_auth
 from meshd.k3s.datadir.paths import K3sPaths

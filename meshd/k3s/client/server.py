@@ -15,7 +15,7 @@ from typing import Any
 import msgspec
 import trio
 
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.k3s.client.conditions import is_ready
 from meshd.k3s.client.member_list_parser import learners_of, members_of, voters_of
 from meshd.k3s.client.node_conditions import Condition, bad_conditions

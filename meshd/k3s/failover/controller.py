@@ -17,7 +17,7 @@ from ledger import NodeId
 from meshd.config.schema.values import Failover
 from meshd.domain.contracts import EventSink
 from meshd.domain.events import PublishRecord
-from meshd.domain.ports import API_PORT, MESH_PORT
+from meshd.domain.net.ports import API_PORT, MESH_PORT
 from meshd.errors import MeshdError
 from meshd.host.clock import read_moment
 from meshd.host.net.kernel.conntrack import delete_unanswered

@@ -10,7 +10,7 @@ from typing import Any
 
 import trio
 
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.k3s.client.transport import Client, NoResponse, tls_context
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.failover.pods import ready_endpoints

@@ -20,7 +20,7 @@ import structlog
 import trio
 
 from meshd.domain.events import DesiredState
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.host.net.arp import announce
 from meshd.host.net.interfaces import change_socket, read_interfaces, wait_for_change
 from meshd.host.net.tcp_probe import probe_tcp

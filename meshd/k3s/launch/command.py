@@ -18,7 +18,7 @@ import yaml
 from meshd.config.schema.keys import K3sArguments, Settings
 from meshd.domain.events import DesiredState
 from meshd.domain.k3s_flags import critical_settings, reset_flags
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.domain.reset import Reset
 from meshd.k3s.datadir.paths import K3sPaths
 from meshd.k3s.launch.environment import combined, no_proxy_list, with_no_proxy

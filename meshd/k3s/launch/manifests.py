@@ -15,7 +15,7 @@ from typing import Any
 import yaml
 
 from meshd.config.schema.keys import KubeVip
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from roles import ClusterPlan
 
 LEASE_NAMESPACE = "kube-system"

@@ -19,7 +19,7 @@ import trio
 
 from ledger import Instant, NodeId
 from meshd.domain.events import AllowedNodes
-from meshd.domain.ports import API_PORT, ETCD_PORT
+from meshd.domain.net.ports import API_PORT, ETCD_PORT
 from meshd.k3s.client.conditions import is_ready
 from meshd.k3s.client.etcd import move_leader, remove_member
 from meshd.k3s.client.kubernetes import ClusterApi

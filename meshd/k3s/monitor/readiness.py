@@ -12,7 +12,7 @@ from msgspec import structs
 
 from ledger import Instant
 from meshd.domain.events import DesiredState, K3sObserved
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.domain.records import K3sState
 from meshd.k3s.client.logs import KnownError, explain_exit
 from meshd.k3s.client.node_conditions import describe_not_ready

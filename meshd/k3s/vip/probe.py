@@ -11,7 +11,7 @@ from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Literal
 
-from meshd.domain.ports import API_PORT, api_url
+from meshd.domain.net.ports import API_PORT, api_url
 from meshd.domain.records import VipTrouble
 from meshd.host.net.interfaces import read_interfaces
 from meshd.k3s.client.server import VipLease

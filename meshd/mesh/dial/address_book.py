@@ -13,8 +13,8 @@ from itertools import islice
 from typing import Literal
 
 from ledger import NodeId
-from meshd.domain.contacts import Contact
-from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
+from meshd.domain.net.contacts import Contact
+from meshd.domain.net.multiaddr import TcpAddress, parse_tcp_address
 from meshd.host.pacing import Backoff
 
 AddressSource = Literal["beacon", "seed", "remembered", "the ledger"]

@@ -8,7 +8,7 @@ from types import MappingProxyType
 import trio
 
 from ledger import NodeId
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host.net.interfaces import is_on_lan
 from meshd.mesh.auth.handshake import TIMEOUT_S
 from meshd.mesh.libp2p.host import Connection, MeshHost, ReachedItself

@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 import trio
 
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host.pacing import Wakeup
 
 PER_MINUTE = 20

@@ -13,9 +13,9 @@ from typing import Self
 import trio
 
 from ledger import NodeId
-from meshd.domain.contacts import TriedWay
 from meshd.domain.contracts import EventSink
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.contacts import TriedWay
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host.pacing import Wakeup
 from meshd.mesh.auth.handshake import TIMEOUT_S
 from meshd.mesh.dial.address_book import AddressBook

@@ -13,7 +13,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 
 from ledger import UNREADABLE, NodeId, public_key_of
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.mesh.auth.keys import NetworkKeys
 
 MAGIC = b"msh\x01"

@@ -18,7 +18,7 @@ from functools import partial
 import trio
 
 from ledger import NodeId
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host.cpu_speed import slowdown
 from meshd.host.net.interfaces import Interface, interface_towards
 from meshd.host.pacing import Backoff, Wakeup

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from hashlib import blake2b
 
 from ledger import NodeId
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host.pacing import Backoff
 from meshd.mesh.auth.keys import NetworkKeys
 from meshd.mesh.lan.beacon import Beacon, dial_address

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 import trio
 
 from ledger import NodeId
-from meshd.domain.contacts import TriedWay
+from meshd.domain.net.contacts import TriedWay
 from meshd.mesh.auth.handshake import TIMEOUT_S
 from meshd.mesh.libp2p.host import Connection, MeshHost
 from meshd.mesh.link.authenticator import Authenticator, Streams

@@ -7,7 +7,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 
 import trio
 
-from meshd.domain.multiaddr import HostKind, TcpAddress
+from meshd.domain.net.multiaddr import HostKind, TcpAddress
 from meshd.host.net.interfaces import (
     Interface,
     change_socket,

@@ -13,7 +13,7 @@ from ipaddress import ip_address
 
 import trio
 
-from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
+from meshd.domain.net.multiaddr import TcpAddress, parse_tcp_address
 from meshd.errors import MeshdError
 from meshd.host.net.ports import port_holder, taken_ports
 

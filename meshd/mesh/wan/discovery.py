@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from ledger import Moment, NodeId, node_id_of
 from meshd.domain.crypto.kdf import derive
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.domain.text import join_names
 from meshd.host.pacing import Wakeup
 from meshd.mesh.auth.handshake import TIMEOUT_S, read_exactly

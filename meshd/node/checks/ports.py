@@ -10,7 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from ledger import NodeId
-from meshd.domain.ports import (
+from meshd.domain.net.ports import (
     PODS_DEFAULT,
     REQUIRED_PORTS,
     SERVICES_DEFAULT,

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 
 from ledger import NodeId
-from meshd.domain.ports import VXLAN_PORT
+from meshd.domain.net.ports import VXLAN_PORT
 from meshd.domain.records import ChecksRecord, ProbeRecord
 from meshd.domain.text import join_names
 from meshd.node.directory import Directory, Known

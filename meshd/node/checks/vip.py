@@ -12,7 +12,7 @@ from msgspec import structs
 
 from ledger import NodeId
 from meshd.domain.events import K3sObserved
-from meshd.domain.ports import (
+from meshd.domain.net.ports import (
     common_network,
 )
 from meshd.domain.records import Unready, VipPath

@@ -23,7 +23,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from ledger import NodeId, Signer, encode_entry, sign_entry
 from meshd.config import load_settings
 from meshd.domain.events import Channel, Connected, Disconnected, Event, Send, Wakeup
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.domain.records import Facts
 from meshd.host.clock import read_moment
 from meshd.host.machine import read_hostname

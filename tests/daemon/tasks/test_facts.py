@@ -22,7 +22,7 @@ from meshd.daemon.tasks import facts
 from meshd.daemon.tasks.facts import FactsCollector, watch_facts
 from meshd.daemon.tasks.node_address import AddressSelector
 from meshd.domain.events import Event, FactsObserved, HealthObserved, K3sObserved, Wakeup
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.domain.records import Facts
 from meshd.health.stale_vip import StaleVipCheck
 from meshd.k3s.datadir.credentials import SecretStore, prepare_secrets

@@ -13,7 +13,7 @@ from syrupy.assertion import SnapshotAssertion
 from ledger import NodeId
 from meshd.daemon.tasks import node_address as _address
 from meshd.daemon.tasks.node_address import AddressSelector
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.host import machine
 from meshd.host.machine import NodeAddress
 from meshd.host.net.interfaces import Interface

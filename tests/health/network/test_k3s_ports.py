@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from meshd.domain.ports import REQUIRED_PORTS
+from meshd.domain.net.ports import REQUIRED_PORTS
 from meshd.domain.records import ClosedPortReply
 from meshd.health.network.k3s_ports import CERTAIN_AFTER_S, POLL_S, ProbeSchedule
 from meshd.host.firewall import find_firewall

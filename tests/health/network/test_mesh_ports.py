@@ -8,7 +8,7 @@ import trio
 import trio.testing
 from syrupy.assertion import SnapshotAssertion
 
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.health.network.mesh_ports import (
     ALONE_S,
     MeshPortCheck,

@@ -18,8 +18,8 @@ from typing import Any
 
 import pytest
 
-from meshd.domain.multiaddr import TcpAddress
-from meshd.domain.ports import REQUIRED_PORTS
+from meshd.domain.net.multiaddr import TcpAddress
+from meshd.domain.net.ports import REQUIRED_PORTS
 from meshd.domain.records import PortsRecord
 from meshd.errors import remedy
 from meshd.health.network import mesh_ports, vip

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from meshd.domain.events import DesiredState
-from meshd.domain.ports import api_url
+from meshd.domain.net.ports import api_url
 from meshd.k3s.launch.command import Launch
 from meshd.k3s.monitor.agent_failover import JOIN_TIMEOUT_S, ServerSelector
 from meshd.k3s.monitor.crash_loop import STABLE_RUN_S

@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from meshd.domain.ports import REQUIRED_PORTS
+from meshd.domain.net.ports import REQUIRED_PORTS
 from simulations.lab.base.paths import NodePaths
 from simulations.lab.lifecycle import Lab
 from simulations.lab.observe import overview

@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from meshd.domain.ports import firewall_command, ports_to_open
+from meshd.domain.net.ports import firewall_command, ports_to_open
 from meshd.host.net.arp import announce
 from tests.fake_k3s.machines import in_namespace, wait_for
 from tests.lab.harness.pod_network import (

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from meshd.domain.ports import REQUIRED_PORTS
+from meshd.domain.net.ports import REQUIRED_PORTS
 from simulations.lab.base.paths import NodePaths
 from simulations.lab.lifecycle import Lab
 from simulations.lab.node import pods

@@ -12,7 +12,7 @@ import trio.testing
 
 from ledger import NodeId, Signer
 from meshd.domain.events import TokenRotated
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.mesh.auth import handshake
 from meshd.mesh.auth.keyring import Keyring
 from meshd.mesh.auth.keys import NONCE_SIZE, PROOF_SIZE

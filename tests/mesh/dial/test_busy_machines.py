@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from meshd.domain.multiaddr import TcpAddress
+from meshd.domain.net.multiaddr import TcpAddress
 from meshd.mesh.dial import connect
 from meshd.mesh.dial.connect import DialFailed, dial
 from tests.mesh.harness.relaying import connects, start_line, tried

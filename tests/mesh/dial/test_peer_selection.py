@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from syrupy.assertion import SnapshotAssertion
 
 from ledger import NodeId, ring_of
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.mesh.auth.refusals import Refusals
 from meshd.mesh.dial.address_book import PEERS_MAX, UNVERIFIED_MAX, AddressBook
 from meshd.mesh.dial.direct_retry import DirectRetry

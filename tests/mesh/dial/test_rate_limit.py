@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import trio
 import trio.testing
 
-from meshd.domain.multiaddr import TcpAddress, parse_tcp_address
+from meshd.domain.net.multiaddr import TcpAddress, parse_tcp_address
 from meshd.mesh.dial.rate_limit import PER_MINUTE, REFILL_S, RESERVED, DialLimiter
 
 

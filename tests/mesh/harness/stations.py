@@ -16,7 +16,7 @@ from meshd.config.schema.key_type import Discovery
 from meshd.config.schema.keys import Network, RelayService
 from meshd.domain.contracts import Mesh
 from meshd.domain.events import Connected, Disconnected, Event
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.host.clock import read_moment
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.auth.keyring import Keyring

@@ -21,7 +21,7 @@ from libp2p.security.insecure.transport import PLAINTEXT_PROTOCOL_ID, InsecureTr
 from multiaddr import Multiaddr
 
 from meshd.domain.events import Channel, Connected, Received
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.errors import MeshdError
 from meshd.mesh.dial.connect import DialFailed, dial, open_tcp
 from meshd.mesh.libp2p import host as host_module

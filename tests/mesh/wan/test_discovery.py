@@ -14,7 +14,7 @@ import trio.testing
 from syrupy.assertion import SnapshotAssertion
 
 from ledger import NodeId
-from meshd.domain.multiaddr import parse_tcp_address
+from meshd.domain.net.multiaddr import parse_tcp_address
 from meshd.mesh import LibP2PMesh
 from meshd.mesh.auth.refusals import Refusals
 from meshd.mesh.dial.rate_limit import PER_MINUTE, DialLimiter

@@ -17,7 +17,7 @@ import h11
 import msgspec
 import trio
 
-from meshd.domain.ports import API_PORT
+from meshd.domain.net.ports import API_PORT
 from meshd.k3s.client.pods import KubeObject, Pod
 from meshd.k3s.client.polling import REQUEST_TIMEOUT_MAX_S
 from meshd.k3s.client.transport import Client, NoResponse, tls_context
