@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
+from enum import StrEnum
 from random import Random
 from types import MappingProxyType
 
@@ -391,8 +392,12 @@ links, which are published up to 2.2 s after they come up.
 SETTLE_MAX_S = 5.0
 """A guess: after this long with a quorum connected, a flapping link no longer delays the CLAIM."""
 
-FETCHES_K3S = "it is still fetching k3s"
-"""A `Candidate.blocked` that will pass. Other daemons compare the value: never reword it."""
+
+class Blocked(StrEnum):
+    """A `Candidate.blocked` that will pass. Other daemons compare the values: never reword one."""
+
+    FETCHES_K3S = "it is still fetching k3s"
+
 
 FETCH_SETTLE_S = 30.0
 """Time for which a possible plan waits for such candidates, so that rank decides and not speed."""
@@ -454,7 +459,7 @@ class Nomination:
         self.connected = tuple(c for c in voting if c.node in here)
         if self._settled_from is None or before != [c.node for c in self.connected]:
             self._settled_from = now
-        fetches = any(c.blocked == FETCHES_K3S for c in self.connected)
+        fetches = any(c.blocked == Blocked.FETCHES_K3S for c in self.connected)
         if self._awaits_k3s and not fetches:  # Stagger the proposers from now on.
             self._settled_from = self._enough_from = now
         self._awaits_k3s = fetches

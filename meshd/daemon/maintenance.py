@@ -55,7 +55,9 @@ def build_maintenance(
     )
     installer = Installer(fetcher, paths, opened.state_dir, cluster.wake, access.log_event)
     agent = MaintenanceAgent(access, cluster, installer, paths, settings.k3s_version)
-    controller = MaintenanceController(lambda: driver.node, read_moment, agent.give_order)
+    controller = MaintenanceController(
+        lambda: driver.node, read_moment, agent.give_order, has_failover=settings.failover.is_on
+    )
     cluster.membership.maintain = controller.reconcile
     return agent
 

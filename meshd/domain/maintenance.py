@@ -42,7 +42,7 @@ class Fetch(msgspec.Struct, frozen=True, kw_only=True):
     total_bytes: _Count = 0
 
 
-class Progress(msgspec.Struct, frozen=True, kw_only=True):
+class MaintenanceProgress(msgspec.Struct, frozen=True, kw_only=True):
     """The state of an upgrade, a reboot or a pause, for people.
 
     Args:
@@ -75,7 +75,7 @@ class Order(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     machine: Peer | None = None  # The machine that reboots or is paused.
     is_pinned: bool = False  # The ConfigMap names versions, so a system's k3s is not used.
     holds: bool = False  # An image is missing: no machine switches to a newer k3s.
-    progress: Progress | None = None
+    progress: MaintenanceProgress | None = None
     warning: Problem | None = None
 
 

@@ -36,7 +36,7 @@ from meshd.host.net.tcp_probe import probe_tcp
 from meshd.host.pacing import sleep_interval
 from meshd.mesh.dial.address_book import parse_addresses
 from roles import SERVER_WISHES, ClusterPlan, Finding
-from roles.ranking import FETCHES_K3S
+from roles.ranking import Blocked
 
 TakenPorts = Sequence[tuple[int, str | None]]
 
@@ -95,7 +95,11 @@ class MachineChecks:
             has_seat = plan is not None and plan.seat_of(self.node) is not None
             return taken if has_seat else self._address_problem() or taken
         if not self.cluster.is_installed:
-            return FETCHES_K3S if self.settings.fetches_k3s else "k3s is not installed on it"
+            return (
+                Blocked.FETCHES_K3S.value
+                if self.settings.fetches_k3s
+                else "k3s is not installed on it"
+            )
         if self.cluster.lacks is not None:
             return f"its kernel lacks the cgroup `{self.cluster.lacks}`"
         carried = self.stale_vip.found

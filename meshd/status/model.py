@@ -13,8 +13,7 @@ import msgspec
 from msgspec import structs
 
 from ledger import UNREADABLE, Moment, NodeId, encode_entry
-from meshd.domain.maintenance import Fetch
-from meshd.domain.maintenance import Progress as MaintenanceProgress
+from meshd.domain.maintenance import Fetch, MaintenanceProgress
 from meshd.domain.net.ports import api_url
 from meshd.domain.records import (
     CLOCK_MIN_MS,

@@ -145,7 +145,7 @@ class ClusterCheck(TypedDict):
     detail: str
 
 
-class Progress(TypedDict):
+class MaintenanceProgress(TypedDict):
     """The upgrade, reboot or pause in progress."""
 
     action: str
@@ -183,7 +183,7 @@ class Status(TypedDict):
     repair: NotRequired[RepairStatus | None]
     reports: NotRequired[ReportStatus | None]
     checks: NotRequired[dict[str, ClusterCheck]]
-    maintenance: NotRequired[Progress | None]
+    maintenance: NotRequired[MaintenanceProgress | None]
     download: NotRequired[Fetch | None]
 
 

@@ -19,7 +19,7 @@ PAUSE_MAX_S = 30 * 86_400
 Action = Literal["upgrade", "reboot", "pause"]
 
 
-class Request(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+class TurnRequest(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """Maintenance that one machine waits for.
 
     Args:
@@ -48,7 +48,7 @@ class Turn(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         degraded: the workloads that lacked replicas before the turn. The gate ignores them.
     """
 
-    request: Request
+    request: TurnRequest
     phase: Literal["draining", "acting", "checking"]
     began_ms: int
     since_ms: int
@@ -69,7 +69,7 @@ class Maintenance(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     """The open turn, the operator's waiting requests, and the latest results."""
 
     turn: Turn | None = None
-    queue: tuple[Request, ...] = ()
+    queue: tuple[TurnRequest, ...] = ()
     results: tuple[Result, ...] = ()
 
     def away(self, wall_ms: int) -> NodeId | None:

@@ -14,8 +14,8 @@ from meshd.k3s.maintenance.spec import Spec
 from meshd.k3s.maintenance.view import View
 from meshd.k3s.maintenance.window import parse_window
 from roles import Seat
-from roles.membership import repair
-from roles.membership.maintenance import Maintenance, Request
+from roles.membership.maintenance import Maintenance, TurnRequest
+from roles.membership.repair import next_step
 from roles.membership.repair_state import HandOver, Member, MembershipState, RepairView, Restart
 from simulations.maintenance.machine import FIRST, Host
 
@@ -55,7 +55,7 @@ class World:
             for host in self.hosts:
                 host.run_k3s(self.now, self.broken)
             if self.now == self.reboot_at:
-                queue = (Request(node=h.node, action="reboot", boot=h.boot) for h in self.hosts)
+                queue = (TurnRequest(node=h.node, action="reboot", boot=h.boot) for h in self.hosts)
                 self.state = replace(self.state, queue=tuple(queue))
             before = self.state
             self._lead()
@@ -102,7 +102,7 @@ class World:
             self._require(not is_degraded, "a turn ended while a workload lacked replicas")
         self.state = step
 
-    def _check_upgrade_turn(self, request: Request) -> None:
+    def _check_upgrade_turn(self, request: TurnRequest) -> None:
         self._require(not self.spec.window or self.now >= WINDOW_OPENS_S, "outside the window")
         self._require(not any(one.rejected for one in self.hosts), "a turn after a rollback")
         for one in self.hosts:
@@ -125,7 +125,7 @@ class World:
             restarts=restarts,
             wall_ms=round(self.now * 1000),
         )
-        match repair.next_step(view, Instant(self.now)):
+        match next_step(view, Instant(self.now)):
             case Restart():
                 self._restart(self.leader)
             case HandOver(to) if to is not None:

@@ -10,7 +10,8 @@ from simulations.maintenance.world import World
 
 def test_the_work_ends_and_never_takes_two_servers_down() -> None:
     for seed in range(40):
-        World(seed).run()
+        (world := World(seed)).run()
+        assert world.state.turn is None
 
 
 @pytest.mark.parametrize("name", MUTANTS)

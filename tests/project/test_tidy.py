@@ -23,6 +23,7 @@ PUBLIC_MODULES = {
         "roles",
         "roles.membership.repair_state",
         "roles.membership.repair",
+        "roles.membership.maintenance",
         "roles.membership.token_limits",
         "roles.membership.allow_list",
         "roles.membership.seats",

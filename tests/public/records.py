@@ -25,14 +25,14 @@ NOT_STORED = {
     *("LeaseState", "PastGeneration", "SlotState", "ApiEndpoint"),
     # They read the formats of other programs.
     *("KubeObject", "_ListPage", "_WatchEvent", "_Chain", "_Ruleset", "_Hop"),
-    *("_Listed", "Event", "Payload"),
+    *("_Listed", "Event", "Payload", "_Token", "_Index", "_Image", "_Platform", "_Descriptor"),
 }
 """Structs that are pinned only as a field of another one, with their subclasses."""
 
-SENT_DATACLASSES = {"CheckResult", "ShutdownResult"}
+SENT_DATACLASSES = {"CheckResult", "ShutdownResult", "Rejection"}
 """Dataclasses that become JSON without being a field of a struct."""
 
-FROZEN_ENUMS = {"Reason", "Progress", "Unready", "Kind", "Farewell", "Channel"}
+FROZEN_ENUMS = {"Reason", "Progress", "Unready", "Kind", "Farewell", "Channel", "Blocked"}
 """Enums whose values are stored or sent without being a field of a struct."""
 
 FROZEN_CONSTANTS = ("SCHEMA_VERSION", "FORMAT", "API_VERSION", "WITHDRAWN")

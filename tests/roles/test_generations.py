@@ -11,7 +11,7 @@ from syrupy.assertion import SnapshotAssertion
 
 from ledger import Instant
 from roles import Bounds, Candidate, ClusterPlan, K3sReading
-from roles.ranking import FETCH_SETTLE_S, FETCHES_K3S, Nomination
+from roles.ranking import FETCH_SETTLE_S, Blocked, Nomination
 from tests.roles.leases import (
     ALL_OF_THREE,
     disconnect,
@@ -358,7 +358,9 @@ def test_the_next_in_rank_waits_longer_in_a_large_vote(machines: int, later_s: f
     assert second - first == pytest.approx(later_s)
 
 
-@pytest.mark.parametrize(("blocked", "waits_s"), [(FETCHES_K3S, FETCH_SETTLE_S), ("a port", 0)])
+@pytest.mark.parametrize(
+    ("blocked", "waits_s"), [(Blocked.FETCHES_K3S, FETCH_SETTLE_S), ("a port", 0)]
+)
 def test_a_plan_waits_a_while_for_a_machine_that_fetches_k3s(blocked: str, waits_s: float) -> None:
     bounds = Bounds.bounded(control_plane=1, nodes_max=2)
     fast, slow = (candidate_of(number, bounds) for number in (1, 2))

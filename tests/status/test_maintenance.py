@@ -6,7 +6,7 @@ import pytest
 from msgspec import structs
 
 from meshd.domain.events import PublishRecord
-from meshd.domain.maintenance import Broadcast, MaintenanceRecord, Order, Progress
+from meshd.domain.maintenance import Broadcast, MaintenanceProgress, MaintenanceRecord, Order
 from meshd.k3s.maintenance.view import machines_of
 from meshd.node.membership.maintenance import NO_ORDER, broadcasts, current_order
 from meshd.status.headline import headline_of
@@ -63,7 +63,9 @@ def test_the_headline_explains_only_the_machine_with_the_turn(world, golden) -> 
     (leader, away, _), (worker, _) = seats(world)
 
     def headline(state: str, message: str, **fields):
-        progress = Progress(state=state, message=message, **{"action": "upgrade"} | fields)
+        progress = MaintenanceProgress(
+            state=state, message=message, **{"action": "upgrade"} | fields
+        )
         publish(world, leader, order=Order(serial=1, progress=progress))
         found = headline_of(status_in(world, leader))
         assert f"{found.title}\n{found.detail}" == golden

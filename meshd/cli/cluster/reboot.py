@@ -70,7 +70,7 @@ def poweroff(run_dir: Path, **flags: bool) -> None:
     when its machines are switched on.
     """
     if not flags["all"]:
-        raise click.UsageError("give --all; for one machine, run `meshd node pause` first")
+        raise click.UsageError("give --all; for one machine, run `meshd node pause NODE` first")
     if _submit(Client(run_dir), {"action": "poweroff", "all": True}, "to power off", **flags):
         click.echo("the workers are powering off, and the servers follow within a minute")
 

@@ -127,7 +127,7 @@ def _steps_in_bundle(bundle: Path, target: str, current: str) -> list[str]:
         if found := [one for one in known if minor_of(channel) in (None, minor_of(one))]:
             return found[-1]
         what = f"{bundle} has no k3s {channel}" if versions else f"there is no bundle in {bundle}"
-        raise UsageError("MESH-5081", what, fix="write it there with `meshd bundle`")
+        raise UsageError("MESH-5081", what, fix="write it there with `meshd bundle DIR --key FILE`")
 
     return plan_steps(target, current, newest)
 

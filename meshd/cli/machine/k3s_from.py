@@ -46,7 +46,10 @@ class OfflineInstall:
         own = [one for one in own if self._installed or wanted in (None, one.version)]
         if not own:
             what = f"there is no {f'k3s {wanted}' if wanted else 'k3s'} for {self._architecture}"
-            fix = "add it with `meshd bundle`" + ", or change p2p.meshd.k3s_version" * bool(wanted)
+            fix = (
+                "add it with `meshd bundle DIR --key FILE`"
+                + ", or change p2p.meshd.k3s_version" * bool(wanted)
+            )
             raise MeshdError("MESH-5041", f"{what} in {directory}", fix=fix)
         if new := [one for one in manifests if store.missing(one) or one not in store.manifests()]:
             verify_bundle(directory, new, store)

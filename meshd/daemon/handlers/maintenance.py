@@ -26,7 +26,7 @@ from meshd.k3s.membership.controller import MembershipController
 from meshd.k3s.vip.servers import connect
 from meshd.node import Node
 from meshd.node.membership.maintenance import current_order
-from roles.membership.maintenance import Maintenance, Request
+from roles.membership.maintenance import Maintenance, TurnRequest
 
 BROADCAST_S = 600
 """Lifetime of a broadcast: a machine that was cut off must not power off a day later."""
@@ -150,9 +150,11 @@ def _enqueue(
 ) -> Maintenance:
     """Add requests. One for the machine with the turn changes that turn's options."""
     requests = {
-        one.node: Request(node=one.node, action="reboot", boot=one.record.boot, force=wanted.force)
+        one.node: TurnRequest(
+            node=one.node, action="reboot", boot=one.record.boot, force=wanted.force
+        )
         if wanted.action == "reboot"
-        else Request(node=one.node, action="pause", for_s=wanted.for_s, force=wanted.force)
+        else TurnRequest(node=one.node, action="pause", for_s=wanted.for_s, force=wanted.force)
         for one in machines
     }
     results, turn = tuple(one for one in state.results if one.node not in requests), state.turn

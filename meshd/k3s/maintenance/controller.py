@@ -45,7 +45,10 @@ class MaintenanceController:
         read_node: Callable[[], Node],
         clock: Callable[[], Moment],
         publish: Callable[[Order], None],
+        *,
+        has_failover: bool,
     ) -> None:
+        self._has_failover = has_failover
         self._read_node, self._clock, self._publish = read_node, clock, publish
         self._ready_since: dict[tuple[NodeId, str], float] = {}
 
@@ -74,7 +77,8 @@ class MaintenanceController:
             or any(node.directory[one.node].clock_is_wrong for one in servers),
             is_changing=seen.state.work is not None or voters != {m.node_name for m in servers},
         )
-        view = await _read_workloads(client, await _drain(client, view))
+        view = await _drain(client, view, has_failover=self._has_failover)
+        view = await _read_workloads(client, view)
         turn = view.state.turn
         # A typing mistake must not cancel an upgrade's turn, and with it the health gate.
         is_frozen = invalid is not None and turn is not None and turn.request.action == "upgrade"
@@ -118,7 +122,7 @@ async def _read_spec(api: KubeClient) -> tuple[Spec, Problem | None]:
         return Spec(), Problem(error.code, printable(f"in the ConfigMap {NAME}, {error.what}"))
 
 
-async def _drain(client: MembershipClient, view: View) -> View:
+async def _drain(client: MembershipClient, view: View, *, has_failover: bool) -> View:
     """Make the cordons match the stored turn, and evict pods while it drains."""
     turn, api = view.state.turn, KubeClient(client.request)
     machine = view.find(turn.request.node) if turn is not None and turn.drains else None
@@ -135,6 +139,7 @@ async def _drain(client: MembershipClient, view: View) -> View:
         lasted_s=(view.wall_ms - turn.since_ms) / 1000,
         force=turn.request.force,
         dry_run=not cordons,
+        keeps_dns=has_failover and turn.request.action == "reboot",
     )
     return replace(view, undrained=left)
 

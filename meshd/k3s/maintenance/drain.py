@@ -19,6 +19,8 @@ CORDONED = "meshd.io/cordoned"
 REPLACEMENT_TIMEOUT_S = 120
 """Time for which a workload's last ready pod waits for a sibling, even without a budget."""
 
+_DNS_PODS = "/api/v1/namespaces/kube-system/pods?labelSelector=k8s-app%3Dkube-dns"
+
 
 async def reconcile_cordons(api: KubeClient, nodes: Iterable[Json], wanted: str | None) -> None:
     """Cordon the Node `wanted`, and uncordon the others that meshd cordoned. Raises ApiError."""
@@ -42,19 +44,32 @@ def takes_pods(node: Json) -> bool:
 
 
 async def drain(
-    request: Request, node_name: str, *, lasted_s: float, force: bool, dry_run: bool = False
+    request: Request,
+    node_name: str,
+    *,
+    lasted_s: float,
+    force: bool,
+    dry_run: bool = False,
+    keeps_dns: bool = False,
 ) -> str:
     """Evict the pods that may go now; describe one that is left, or return "" if none is.
 
     Args:
         force: a pod whose eviction is refused does not count as left.
         dry_run: only find out which evictions are refused.
+        keeps_dns: a CoreDNS pod stays if another machine has a ready one. k3s configures no
+            `lameduck`, so an evicted one stops while it still gets queries. A shutdown takes it
+            out of its Service first (`meshd.k3s.handover.shutdown`).
 
     Raises:
         ApiError: a request failed.
     """
     api = KubeClient(request)
     pods = await api.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node_name}")
+    dns = await api.items(_DNS_PODS) if keeps_dns else []
+    if any(_is_serving(one) and one["spec"]["nodeName"] != node_name for one in dns):
+        kept = {one["metadata"]["uid"] for one in dns}
+        pods = [one for one in pods if one["metadata"]["uid"] not in kept]
     refused, waiting = [], []
     for pod in filter(_must_leave, pods):
         meta = pod["metadata"]
@@ -88,8 +103,11 @@ def _is_last(pod: Json, neighbours: Sequence[Json]) -> bool:
         if controller_of(one) == controller_of(pod) and not _has_ended(one)
         if one["metadata"]["name"] != pod["metadata"]["name"]
     ]
-    serving = (is_ready(one) and "deletionTimestamp" not in one["metadata"] for one in siblings)
-    return is_ready(pod) and bool(siblings) and not any(serving)
+    return is_ready(pod) and bool(siblings) and not any(map(_is_serving, siblings))
+
+
+def _is_serving(pod: Json) -> bool:
+    return is_ready(pod) and "deletionTimestamp" not in pod["metadata"]
 
 
 async def _evict(request: Request, pod: Json, *, dry_run: bool) -> str:

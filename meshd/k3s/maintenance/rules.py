@@ -11,12 +11,12 @@ from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from meshd.domain.maintenance import Order, Problem, Progress
+from meshd.domain.maintenance import MaintenanceProgress, Order, Problem
 from meshd.domain.records import printable
 from meshd.k3s.maintenance.checks import outdated, unsafe_to_stop, upgrade_problems
 from meshd.k3s.maintenance.turns import Report, continue_turn, with_result
 from meshd.k3s.maintenance.view import Machine, View, in_turn
-from roles.membership.maintenance import Maintenance, Request, Turn
+from roles.membership.maintenance import Maintenance, Turn, TurnRequest
 
 RETRY_AFTER_S = 3600
 """Time before a machine that requires a reboot gets another turn, so that none can loop."""
@@ -55,7 +55,7 @@ def has_work(view: View) -> bool:
     return bool(view.state.turn or view.state.queue or view.steps or _due_reboots(view))
 
 
-def _candidates(view: View) -> Iterator[tuple[Request, Step]]:
+def _candidates(view: View) -> Iterator[tuple[TurnRequest, Step]]:
     """Yield the next step of each kind of work. A stopped upgrade does not block reboots."""
     if (turn := view.state.turn) is not None:
         yield turn.request, next(continue_turn(view, turn))
@@ -67,16 +67,16 @@ def _candidates(view: View) -> Iterator[tuple[Request, Step]]:
     if view.steps:
         version = view.steps[0]
         machine = view.behind(version)[0]
-        request = Request(
+        request = TurnRequest(
             node=machine.node, action="upgrade", version=version, retry=view.spec.retry
         )
         yield request, next(_begin_upgrade(view, machine, request))
     for machine in _due_reboots(view)[:1]:
-        request = Request(node=machine.node, action="reboot", boot=machine.record.boot)
+        request = TurnRequest(node=machine.node, action="reboot", boot=machine.record.boot)
         yield request, next(_wait_for_window(view), None) or next(_begin(view, machine, request))
 
 
-def _begin_requested(view: View, request: Request) -> Iterator[Step]:
+def _begin_requested(view: View, request: TurnRequest) -> Iterator[Step]:
     """Begin an operator's request. It does not wait for the window."""
     machine = view.find(request.node)
     rest = replace(view.state, queue=tuple(one for one in view.state.queue if one != request))
@@ -90,7 +90,7 @@ def _begin_requested(view: View, request: Request) -> Iterator[Step]:
         yield from _begin(view, machine, request)
 
 
-def _begin_upgrade(view: View, machine: Machine, request: Request) -> Iterator[Step]:
+def _begin_upgrade(view: View, machine: Machine, request: TurnRequest) -> Iterator[Step]:
     yield from map(Report.of, upgrade_problems(view))
     yield from _wait_for_files(view)
     yield from _wait_for_window(view)
@@ -136,7 +136,7 @@ def _wait_for_window(view: View) -> Iterator[Report]:
         yield Report(f"waiting for the window {window.text}", state="scheduled")
 
 
-def _begin(view: View, machine: Machine, request: Request) -> Iterator[Step]:
+def _begin(view: View, machine: Machine, request: TurnRequest) -> Iterator[Step]:
     yield from map(Report.of, outdated(view.servers))
     if view.clock_is_wrong:
         yield Report("waiting for the servers' clocks to be correct")
@@ -178,10 +178,10 @@ def _failed(view: View) -> Problem | None:
     return None
 
 
-def _progress(view: View, request: Request, report: Report) -> Progress:
+def _progress(view: View, request: TurnRequest, report: Report) -> MaintenanceProgress:
     counted = {one.node for one in view.expected if request.version}
     left = {request.node, *(one.node for one in view.behind(request.version))}
-    return Progress(
+    return MaintenanceProgress(
         action=request.action,
         state="stopped" if report.code else report.state,
         message=printable(report.text),

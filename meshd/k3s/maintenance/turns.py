@@ -17,7 +17,7 @@ from meshd.domain.text import join_names
 from meshd.domain.times import format_span, format_utc
 from meshd.k3s.maintenance.checks import rejections, unsafe_to_stop
 from meshd.k3s.maintenance.view import Machine, View
-from roles.membership.maintenance import REBOOT_TIMEOUT_S, Maintenance, Request, Result, Turn
+from roles.membership.maintenance import REBOOT_TIMEOUT_S, Maintenance, Result, Turn, TurnRequest
 
 DRAIN_TIMEOUT_S = 600
 GATE_TIMEOUT_S = 600
@@ -27,7 +27,7 @@ UPGRADE_TIMEOUT_S = 900
 
 @dataclass(frozen=True, slots=True)
 class Report:
-    """What maintenance waits for; with an error `code`, why it has stopped.
+    """The condition that maintenance waits for; with an error `code`, why it has stopped.
 
     Args:
         acts: the machine with the turn is ordered to upgrade, reboot or hand over.
@@ -159,7 +159,7 @@ def _check_health(view: View, turn: Turn, machine: Machine) -> Iterator[Maintena
 
 
 def with_result(
-    view: View, state: Maintenance, request: Request, text: str, code: str = ""
+    view: View, state: Maintenance, request: TurnRequest, text: str, code: str = ""
 ) -> Maintenance:
     """Return the state with a machine's result, which replaces its last one."""
     members = {one.node for one in view.machines} - {request.node}

@@ -101,8 +101,8 @@ def kube_client_of(lab: Lab) -> KubeClient:
 class Writer:
     """Background thread that keeps creating ConfigMaps, and records the acknowledged writes."""
 
-    def __init__(self, client: KubeClient) -> None:
-        self._client = client
+    def __init__(self, client: KubeClient, prefix: str = "written") -> None:
+        self._client, self._prefix = client, prefix
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run)
         self.acked: list[str] = []
@@ -123,7 +123,7 @@ class Writer:
         while not self._stopped.wait(_WRITES_EVERY_S):
             number += 1
             try:
-                self.write(f"written-{number}")
+                self.write(f"{self._prefix}-{number}")
             except RequestError:
                 continue  # Unacknowledged writes are not counted.
 

@@ -26,7 +26,7 @@ class Api:
 
     async def __call__(self, method, path, body=None):
         if method == "GET":
-            node = path.partition("%3D")[2]
+            node = path.partition("nodeName%3D")[2]
             return 200, {
                 "items": [o for o in self.items if node in ("", o["spec"].get("nodeName"))]
             }
@@ -55,6 +55,13 @@ async def test_the_last_ready_replica_waits_for_a_replacement(lasted_s, is_repla
     api.items += [pod("web-3", node="n2")] * is_replaced
     await drain(api, "n1", lasted_s=lasted_s, force=False)
     assert [*api.writes] == ["web-1", "web-2"]
+
+
+@pytest.mark.parametrize("others", [0, 1])
+async def test_coredns_stays_until_the_shutdown_if_another_machine_has_one(others) -> None:
+    api = Api(pod("dns-1"), *[pod("dns-2", node="n2")] * others)
+    await drain(api, "n1", lasted_s=0, force=False, keeps_dns=True)
+    assert [*api.writes] == ([] if others else ["dns-1"])
 
 
 async def test_a_budget_is_quoted_and_force_leaves_its_pod_in_place() -> None:

@@ -1,4 +1,4 @@
-"""Which machine gets a turn, what stops the turns, and what an operator can do about it."""
+"""The order of turns, what stops them, and what an operator can do about it."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from meshd.k3s.maintenance.spec import Spec
 from meshd.k3s.maintenance.turns import is_cordoned
 from meshd.k3s.maintenance.view import NO_RECORD, Machine, View
 from meshd.k3s.maintenance.window import parse_window
-from roles.membership.maintenance import Maintenance, Request
+from roles.membership.maintenance import Maintenance, TurnRequest
 
 V1, V2, V3 = "v1.34.1+k3s1", "v1.34.2+k3s1", "v1.35.1+k3s1"
 OFF = {"is_present": False, "is_ready": False, "is_steady": False, "takes_pods": False}
@@ -31,7 +31,7 @@ def cluster(*reboots: str, names=("s1", "s2", "s3", "w1"), **spec) -> View:
         for one in names
         for record in [MaintenanceRecord(boot=one, **ready)]
     )
-    queue = tuple(Request(node=one, action="reboot", boot=one) for one in reboots)
+    queue = tuple(TurnRequest(node=one, action="reboot", boot=one) for one in reboots)
     return View(state=Maintenance(queue=queue), spec=Spec(**spec), machines=machines, wall_ms=0)
 
 

@@ -63,7 +63,7 @@ def settle(site) -> None:
 @contextmanager
 def in_use(site, what: str):
     """Run a customer and a writer; fail if a write is lost, or two servers are down."""
-    writer = Writer(kube_client_of(site.lab))
+    writer = Writer(kube_client_of(site.lab), prefix=what.replace(" ", ""))
     with sample_app.client_for(site.lab) as customer, site.one_server_at_a_time():
         site.wait("the application to respond", lambda: customer.is_served(5))
         began = time.monotonic()

@@ -91,7 +91,7 @@ def verify_bundle(bundle: Path, manifests: Iterable[Manifest], store: FileStore)
         for file in store.missing(manifest):
             path = bundle / manifest.version / file.name
             if path.stat().st_size != file.size or sha256_of(path) != file.sha256:
-                fix = "run `meshd bundle` again: it replaces only the damaged files"
+                fix = "run `meshd bundle DIR --key FILE` again: it replaces only the damaged files"
                 raise MeshdError("MESH-5042", f"{path} does not match {manifest.name}", fix=fix)
 
 
