@@ -126,6 +126,8 @@ FORMED: Json = {
     "health": [],
     "repair": None,
     "reports": None,
+    "maintenance": None,
+    "download": None,
     "at_ms": 1_790_000_000_000,
     "headline": {
         "tone": "wait",

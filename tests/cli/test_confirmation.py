@@ -24,6 +24,9 @@ PROMPTING = {
     "meshd roles set",
     "meshd bootstrap exclude",
     "meshd fleet forget",
+    "meshd poweroff",
+    "meshd reboot",
+    "meshd upgrade",
 }
 """Commands that stop k3s, demote a server, or delete a cluster's history."""
 
@@ -34,6 +37,7 @@ CHANGES_NOTHING_FOR_LONG = {
     "meshd config init": "writes new files only",
     "meshd fleet init": "writes new files only",
     "meshd kubeconfig": "keeps a copy of what it changes",
+    "meshd node pause": "honours disruption budgets, and ends by itself",
     "meshd support": "writes new files only",
     "meshd token rotate": "the machines that are there need nothing",
     "meshd up": "replaces no file of another network",

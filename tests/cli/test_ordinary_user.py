@@ -32,7 +32,7 @@ COMMANDS_OF_ALL = [
 """Omits the lab (a separate program), service-only commands and the long-running fleet server."""
 
 FOR_EVERYBODY = {
-    *("meshd admin-key new", "meshd admin-key show", "meshd completion"),
+    *("meshd admin-key new", "meshd admin-key show", "meshd bundle", "meshd completion"),
     *("meshd config", "meshd explain MESH", "meshd token"),
     *("meshd version", "meshd daemon", "meshd fleet"),
 }

@@ -120,6 +120,7 @@ class FakeCommands:
 
     def __init__(self) -> None:
         self.asked: list[ResetRequest] = []
+        self.upgrades = self.power = SimpleNamespace(show=None, request=None)
         self.tokens = SimpleNamespace(
             show=None, issue_limited=None, rotate=None, revoke_stolen=None, mark_secured=None
         )
@@ -451,7 +452,7 @@ async def test_a_body_that_is_too_large_too_deep_or_no_text_is_refused(
     root: httpx.AsyncClient, path: str
 ) -> None:
     no_text = b'{"node":"\xff","remove":"\xff","by":"\xff","expires":"\xff","nodes":["\xff"],'
-    for body in (b"", b'{"x":' + b"[" * 200_000, no_text + b'"keep":["\xff"]}'):
+    for body in (b"", b'{"x":' + b"[" * 200_000, no_text + b'"keep":["\xff"],"bundle":"\xff"}'):
         assert (await root.post(path, content=body)).status_code == 400, body[:20]
     assert (await root.post(path, content=b" " * BODY_MAX_BYTES)).status_code == 400
     answer = await root.post(path, content=b" " * (BODY_MAX_BYTES + 1))

@@ -42,7 +42,6 @@ OTHER_PROGRAMS = {
 """Commands other than meshd in the docs, each with the reason why the lab does not run it."""
 
 NOT_TYPED = {
-    "status --watch": "runs until interrupted",
     "fleet serve": "runs until interrupted: tests/lab/usage/test_fleet.py types it",
     "fleet init": "needs an inventory: tests/fleet/test_init.py types it",
     "fleet notify": "needs a receiver: tests/fleet/alerts/test_notifier.py types it",

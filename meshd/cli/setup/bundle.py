@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 @click.option("--k3s", metavar="VERSION", default="stable", show_default=True,
     help="A release, a minor version, or a range such as v1.34..v1.36.",
 )  # fmt: skip
-@click.option("--key", metavar="FILE", required=True, help="Sign with this `meshd admin-key`.")
+@click.option("--key", metavar="FILE", required=True, help="Sign with this administrator key.")
 @click.option("--arch", type=click.Choice(["amd64", "arm64"]), multiple=True,
     help="Only this CPU architecture.  [default: both]",
 )  # fmt: skip

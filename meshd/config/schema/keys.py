@@ -284,7 +284,8 @@ class Settings:
     signers: tuple[str, ...] = setting(
         "p2p.meshd.signers",
         values.list_of(values.signer, unique=True),
-        "Public keys that sign bundles (`meshd bundle`). If set, this machine fetches only a k3s "
+        "Public keys that sign bundles (docs/how-to/air-gap.md). If set, this machine "
+        "fetches only a k3s "
         "that one of them has signed, and never contacts k3s' own download server.",
         default=(),
     )

@@ -31,6 +31,8 @@ def mismatches(read: inspect.Type, sent: inspect.Type, path: str) -> Iterator[st
                 yield from mismatches(ours, theirs, path)
         case inspect.StrType(), inspect.LiteralType() if isinstance(sent.values[0], str):
             return
+        case (inspect.StrType(), inspect.StrType()) | (inspect.IntType(), inspect.IntType()):
+            return  # Only the sender limits lengths and ranges.
         case _ if read != sent:
             yield path
 
