@@ -14,7 +14,7 @@ _WORD = re.compile(r"'([^']*)'")
 
 _DESTRUCTIVE = {
     *("down", "exclude", "forget", "kill", "remove", "reset", "set", "wipe"),
-    *("pause", "poweroff", "reboot", "--all", "--allow-removed-apis"),
+    *("pause", "poweroff", "reboot", "upgrade", "--all", "--allow-removed-apis"),
     *("--all-but", "--cluster-id", "--confirm-dead", "--dead", "--disks-kept", "--erase"),
     *("--force", "--from-snapshot", "--k3s", "--readdress", "--roll-back", "--yes"),
 }

@@ -173,7 +173,7 @@ def test_the_link_opens_the_overview_and_one_click_a_silent_clusters_map(
         assert page.locator("img").count() == 0
         assert page.inner_text(".region:last-child bdi").startswith("<img src=x")
         assert "Ring “early”, for 3 days: no fault." in page.inner_text("aside")
-        assert "1 is recovering. 1 is forming." in page.inner_text(".headline")
+        assert "1 is recovering or in maintenance. 1 is forming." in page.inner_text(".headline")
         assert f"{SHOPS[20].name} (4 days)" in page.inner_text("aside")
         page.click(f".rows a:has-text('{SILENT.name}')")
         page.wait_for_selector(".map")

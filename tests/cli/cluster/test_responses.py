@@ -11,6 +11,9 @@ from meshd.status import responses
 from meshd.status.forecast import Forecast
 from meshd.status.model import LedgerRow, Status
 
+_UNLIMITED = {kind: kind() for kind in (inspect.StrType, inspect.IntType)}
+"""Only the sender limits lengths and ranges."""
+
 
 def mismatches(read: inspect.Type, sent: inspect.Type, path: str) -> Iterator[str]:
     """Yield the path of each field that is read but not sent, or sent with another type."""
@@ -31,9 +34,7 @@ def mismatches(read: inspect.Type, sent: inspect.Type, path: str) -> Iterator[st
                 yield from mismatches(ours, theirs, path)
         case inspect.StrType(), inspect.LiteralType() if isinstance(sent.values[0], str):
             return
-        case (inspect.StrType(), inspect.StrType()) | (inspect.IntType(), inspect.IntType()):
-            return  # Only the sender limits lengths and ranges.
-        case _ if read != sent:
+        case _ if read not in (sent, _UNLIMITED.get(type(sent))):
             yield path
 
 
