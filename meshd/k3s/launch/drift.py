@@ -137,8 +137,8 @@ def must_switch_now(
     if binaries.cached is None or desired.seat == "none":
         return False
     if loops:
-        offered = replace(binaries, is_held=False)  # Waiting for an image would keep k3s down.
-        return judge_upgrade(binaries.version, offered, paths, desired).why != ""
+        released = replace(binaries, is_held=False)  # Waiting for an image would keep k3s down.
+        return judge_upgrade(binaries.version, released, paths, desired).why != ""
     has_begun = paths.may_have_joined if desired.seat == "worker" else paths.etcd_log.exists()
     if has_begun:
         return False
