@@ -89,7 +89,7 @@ class World:
             return "silence"
 
         parts = {
-            "ClusterApi": lambda _, address=None: Api(self, _NAME_AT[address]),
+            "ClusterApi": lambda _, address=None, **__: Api(self, _NAME_AT[address]),
             "announce": lambda *_: None,
             "is_local_address": self.has_vip,
             "is_on_interface": self.has_vip,
