@@ -1,5 +1,5 @@
 # Every target sets up what it needs (scripts/setup): Python packages into .venv, Debian packages when root.
-.PHONY: setup demo test quick golden check compiled lab-long lab-chaos lab-machines sim bench docs recording package image
+.PHONY: setup demo test quick golden check compiled lab-long lab-chaos lab-machines sim bench docs recording package release image
 PYTEST = .venv/bin/python -m pytest
 
 # The tests start thousands of Python processes, and none is to compile all modules anew.
@@ -80,9 +80,14 @@ recording: setup
 # Into dist/. For one architecture: make package ARCH=amd64
 ARCH ?= amd64 arm64
 package:
-	@scripts/setup package
+	@scripts/setup build
 	@.venv/bin/python packaging/build.py $(ARCH)
 
-# The server of all shops as a container image, made from the package, and its manifest. No daemon is needed.
+# The packages of a commit, with dist/ as an apt repository. KEY names the GnuPG key that signs it.
+release:
+	@scripts/setup build
+	@.venv/bin/python packaging/build.py --release --key="$(KEY)" $(ARCH)
+
+# The server of a fleet as a container image, made from the package, and its manifest. No daemon is needed.
 image: package
 	@.venv/bin/python packaging/image.py $(ARCH)

@@ -1,3 +1,3 @@
 """A daemon that turns identical machines with one cloud-config into an HA k3s cluster."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

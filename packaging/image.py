@@ -188,7 +188,7 @@ def main() -> None:
     parser.add_argument("arch", nargs="+", choices=list(MACHINES))
     dist, timestamp = ROOT / "dist", source_date_epoch(ROOT)
     for arch in parser.parse_args().arch:
-        package = dist / f"meshd_{__version__}_{arch}.tar.zst"
+        (package,) = dist.glob(f"meshd_*_{arch}.tar.zst")
         root = assemble_root(arch, package, ROOT / "build/image" / arch)
         out = dist / f"fleet-image_{__version__}_{arch}.tar"
         write_image(layer_of(root, timestamp), arch, timestamp, out)

@@ -5,6 +5,7 @@ HTTP is written by hand because importing `http.client` takes a quarter of a sho
 
 from __future__ import annotations
 
+import glob
 import json
 import os
 import socket
@@ -25,6 +26,11 @@ Json = dict[str, Any]
 
 TIMEOUT_S = 10.0
 SOCKETS = ("meshd.sock", "ro.sock")
+RUN_DIR = Path("/run/meshd")
+MACHINE_TRACES = (
+    *("/etc/meshd/config.d/*", "/run/meshd", "/var/lib/meshd"),
+    "/etc/kairos-release",
+)
 LAB_DIR = Path("/var/lib/meshd-lab")
 """Exists while `meshd demo` runs lab machines, which the host's own socket does not reach."""
 
@@ -181,15 +187,33 @@ def _refusal_error(content: Json) -> MeshdError:
     return kind(refusal["code"], content["error"], cause=refusal["cause"], fix=refusal["fix"])
 
 
+def is_cluster_machine(run_dir: Path) -> bool:
+    """Return whether meshd was ever configured here, unlike on an operator's own computer."""
+    return run_dir != RUN_DIR or any(map(glob.glob, MACHINE_TRACES))
+
+
+def require_cluster_machine(run_dir: Path) -> None:
+    """Raise `DaemonUnreachable` on a computer on which meshd was never configured."""
+    if not is_cluster_machine(run_dir):
+        raise _unreachable(run_dir, "")
+
+
 def _unreachable(run_dir: Path, why: str) -> DaemonUnreachable:
-    lab_hint = "; for a lab machine, run `meshd demo exec n1 -- meshd status`"
+    lab_hint = "; for a lab machine, run `meshd demo exec n1 -- meshd status`" * LAB_DIR.exists()
+    if not is_cluster_machine(run_dir):
+        return DaemonUnreachable(
+            "MESH-7011",
+            "this computer runs no meshd daemon, and is not part of a cluster",
+            fix="name a machine of your cluster with --via USER@HOST, or in MESHD_VIA. To create "
+            f"a cluster, see `meshd manual three-machines`{lab_hint}",
+        )
     up = "sudo meshd up" if os.geteuid() else "meshd up"
     return DaemonUnreachable(
         "MESH-7011",
         f"the meshd daemon does not respond in {run_dir}" + (f": {why}" if why else ""),
         fix=f"start it with `{up}` (on a new machine: `{up} --config meshd.yaml`), which also "
         "waits if it is starting; if it is running, give its socket directory with --run-dir"
-        + (lab_hint if LAB_DIR.exists() else ""),
+        + lab_hint,
     )
 
 

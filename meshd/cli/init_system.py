@@ -31,8 +31,7 @@ class _InitSystem:
     stop_supervisor: tuple[str, ...]
     log: str
     """The command or file that shows why a service failed to start or stop."""
-    daemon_log: str
-    """The command or file that shows the daemon's log."""
+    log_file: Path | None
     last_lines: str
     """Command that prints the last lines of the daemon's log."""
 
@@ -53,7 +52,7 @@ _SYSTEMD = _InitSystem(
     stop=("systemctl --quiet disable --now meshd.service",),
     stop_supervisor=("systemctl stop meshd-k3s.service",),
     log="`systemctl status meshd meshd-k3s`",
-    daemon_log="`journalctl -u meshd`",
+    log_file=None,
     last_lines="journalctl --output=cat --lines=3 _SYSTEMD_UNIT=meshd.service",
 )
 _OPENRC = _InitSystem(
@@ -65,7 +64,7 @@ _OPENRC = _InitSystem(
     stop=("rm -f /etc/runlevels/default/meshd", "rc-service --ifstarted meshd stop"),
     stop_supervisor=("rc-service --ifstarted meshd-k3s stop",),
     log="/var/log/meshd.log",
-    daemon_log="/var/log/meshd.log",
+    log_file=Path("/var/log/meshd.log"),
     last_lines="tail -n 3 /var/log/meshd.log",
 )
 
@@ -132,9 +131,9 @@ def restart_command() -> str:
     return _init_system().start[-1].format("restart").removesuffix(".service")
 
 
-def log_location() -> str:
-    """Return the command or file that shows the daemon's log."""
-    return _init_system().daemon_log
+def log_file() -> Path | None:
+    """Return the daemon's log file; None if it logs to the journal."""
+    return _init_system().log_file
 
 
 def environment() -> dict[str, str]:

@@ -8,13 +8,14 @@ from __future__ import annotations
 import json
 import os
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
-from typing import TYPE_CHECKING, TextIO, TypeVar
+from typing import TYPE_CHECKING, BinaryIO, TextIO, TypeVar
 
 import click
 
-from meshd.errors import printable
+from meshd.errors import MeshdError, error_text, printable
 
 if TYPE_CHECKING:
     from meshd.status.responses import Fetch
@@ -89,6 +90,29 @@ def read_input(file: str, what: str) -> str:
     if file == "-" and sys.stdin is not None and sys.stdin.isatty():
         print(f"paste {what} here, then Enter and Ctrl-D", file=sys.stderr)
     return read_small_text(Path(file))
+
+
+@contextmanager
+def output_file(target: Path) -> Iterator[BinaryIO]:
+    """Yield a new private file, or stdout for `-`. Once it is complete, print its name."""
+    from meshd.host.files import atomic_writer
+
+    is_stdout = target == Path("-")
+    if sys.stdout.isatty() if is_stdout else target.exists():
+        what = "stdout is a terminal" if is_stdout else f"{target} exists already"
+        raise MeshdError("MESH-7050", what, fix="name another file")
+    try:
+        with (
+            nullcontext(sys.stdout.buffer)
+            if is_stdout
+            else atomic_writer(target, 0o600, None) as out
+        ):
+            yield out
+            out.flush()
+    except OSError as error:
+        raise MeshdError("MESH-7050", f"{target} cannot be written: {error_text(error)}") from error
+    if not is_stdout:
+        click.echo(target)
 
 
 def hint(text: str) -> None:

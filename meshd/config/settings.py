@@ -45,7 +45,7 @@ _RESERVED_ADVICE = {
     ),
     **dict.fromkeys(
         ("cluster-reset", "cluster-reset-restore-path"),
-        "docs/how-to/back-up.md says how to restore a cluster",
+        "`meshd manual back-up` says how to restore a cluster",
     ),
 }
 """Advice on what to do instead, for each k3s flag that only meshd may set."""

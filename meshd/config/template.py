@@ -80,6 +80,15 @@ def render_config(
     return content
 
 
+def render_user_data(config: str) -> str:
+    """Return cloud-init user data that installs a cloud-config."""
+    block = "".join(f"      {line}\n" for line in config.splitlines())
+    return (
+        f"{HEADERS[0]}\nwrite_files:\n  - path: /etc/meshd/config.d/meshd.yaml\n"
+        f'    permissions: "0600"\n    content: |2\n{block}'
+    )
+
+
 def write_new_config(text: str, path: Path) -> Path:
     """Create the file `path` with `text`, write the JSON Schema beside it, and return its path.
 
@@ -90,6 +99,8 @@ def write_new_config(text: str, path: Path) -> Path:
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(handle, "w", encoding="utf-8") as file:
             file.write(text)
+            file.flush()
+            os.fsync(handle)  # It may be the only copy of the token.
         beside = path.with_name(SCHEMA_FILE_NAME)
         beside.write_text(json.dumps(json_schema(), indent=2) + "\n", encoding="utf-8")
     except FileExistsError:

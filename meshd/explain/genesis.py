@@ -209,7 +209,7 @@ def _resets(node: Node) -> Iterator[Cause]:
 
 
 def _meaning(slot: SlotState) -> str:
-    return _MEANINGS.get(slot.slot, "see docs/explanation/genesis.md")
+    return _MEANINGS.get(slot.slot, "see `meshd manual genesis`")
 
 
 def _undecided(node: Node, slot: SlotState, waits: str | None) -> Cause:
@@ -306,5 +306,5 @@ def _vote(lease: LeaseState, now: float) -> str:
     return (
         f"this machine last renewed the lease, or started, {now - lease.last_answer:.0f} s ago; "
         f"it may vote to end this attempt {ABANDON_AFTER_S:.0f} s after that "
-        "(docs/explanation/genesis.md)"
+        "(`meshd manual genesis`)"
     )

@@ -45,7 +45,7 @@ CRASH_LOOP_EXITS = 3
 
 NO_SETTINGS = "this check needs a valid configuration"
 NO_DAEMON = "this check needs a response from the daemon"
-NOT_PROBED = "not probed in this cluster: see the checks in docs/reference/status.md"
+NOT_PROBED = "not probed in this cluster: see the checks in `meshd manual status`"
 
 _APPLICATION_CHECKS = {
     "pod_network": "pod network",

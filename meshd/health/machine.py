@@ -275,7 +275,7 @@ def address_lost_findings(planned: str, held: Collection[str]) -> Iterator[Findi
             fix=f"restore {planned} (a static address or a DHCP reservation): etcd and the other "
             "machines still use it, and k3s then recovers by itself. If the servers' addresses are "
             "gone for good, run `meshd bootstrap reset --readdress` "
-            "(docs/reference/disaster-recovery.md)",
+            "(`meshd manual disaster-recovery`)",
         )
 
 

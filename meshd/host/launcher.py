@@ -11,6 +11,21 @@ import meshd
 PACKAGED = Path("/usr/lib/meshd/bin/meshd")
 """The packaged launcher. It starts the installed version; each version has its own directory."""
 
+BUNDLED = Path(__file__).absolute().parents[1] / "_bundled"
+"""The directory of the files that a build adds. A checkout has none."""
+
+
+def shipped_directory(name: str) -> Path:
+    """Return a directory such as `docs`, of the wheel, the checkout or the package."""
+    places = (BUNDLED / name, BUNDLED.parents[1] / name)
+    return next(filter(Path.is_dir, places), PACKAGED.parents[1] / name)
+
+
+def full_version() -> str:
+    """Return the version that no other build has; in a checkout, only the release."""
+    file = BUNDLED / "version"
+    return file.read_text(encoding="utf-8") if file.exists() else meshd.__version__
+
 
 def module_command(name: str, *arguments: str) -> tuple[str, ...]:
     """Return the command line that runs a Python module of this installation.
@@ -34,7 +49,7 @@ def meshd_command() -> tuple[str, ...]:
 def build_time() -> str | None:
     """Return the UTC time of the last source change in this package; None if not packaged.
 
-    Builds between two releases share a version, so each is installed in `VERSION-SECONDS`.
+    Each build is installed in its own directory, `RELEASE-SECONDS`.
     """
     assert meshd.__file__ is not None
     tree = Path(meshd.__file__).absolute().parent.parent.parent

@@ -13,6 +13,7 @@ import msgspec
 from msgspec import structs
 
 from ledger import UNREADABLE, Moment, NodeId, encode_entry
+from meshd.domain.k3s_flags import shared_part
 from meshd.domain.maintenance import Fetch, MaintenanceProgress
 from meshd.domain.net.ports import api_url
 from meshd.domain.records import (
@@ -52,6 +53,7 @@ from meshd.node import (
 )
 from meshd.node.checks import ClusterCheck, cluster_checks, single_replicas
 from meshd.node.checks.k3s import living_kubelets
+from meshd.node.desired_state import shared_settings_digest
 from meshd.node.directory import Directory
 from meshd.node.membership.maintenance import current_order
 from roles import Finding, GenesisPhase, RoleWish, is_willing, read_record
@@ -158,6 +160,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     k3s_unseen: bool = False  # Its k3s was ready, but was not observed since meshd started.
     barred: bool = False  # A worker excluded from promotion by `meshd node remove`.
     restarting: str | None = None  # Why meshd is restarting its k3s; set until that is ready.
+    restart_pending: bool = False  # Its k3s waits for its turn in a rolling restart.
     build: str | None = None  # Build time of its meshd, if packaged: "2026-12-26 08:25:04".
     api_ready: bool = False  # Its API server passes `/readyz`, even if its Node is not Ready.
     kubelet_alive: bool = False  # Its meshd is unreachable, but its Node's Lease is renewed.
@@ -362,12 +365,22 @@ def _peer(
         may_vote=known.candidate is not None and is_willing(known.candidate),
         barred=known.node in barred_workers(node.directory, servers_of(node)),
         restarting=(record.restarting or None) if record is not None else None,
+        restart_pending=_is_restart_pending(node, known),
         build=(facts.build or None) if facts is not None else None,
         api_ready=known.endpoint is not None and node.standing.formed and not is_unseen,
         kubelet_alive=known.node not in present
         and known.node in living_kubelets(node.directory, servers_of(node)),
         site=known.location.site or msgspec.UNSET,
     )
+
+
+def _is_restart_pending(node: Node, known: Known) -> bool:
+    """Return whether k3s is due to restart, even if that machine has not noticed it yet."""
+    record, plan = known.k3s, node.standing.plan
+    if record is None or plan is None:
+        return False
+    agreed = shared_settings_digest(node.directory, plan) if plan.seat_of(known.node) else ""
+    return bool(record.restart or (record.runs and agreed and shared_part(record.runs) != agreed))
 
 
 def _state_of(node: Node, known: Known, present: frozenset[NodeId], now: Moment) -> LinkState:

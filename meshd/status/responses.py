@@ -93,6 +93,9 @@ class PeerStatus(TypedDict):
     build: NotRequired[str | None]
     kubelet_alive: NotRequired[bool]
     site: NotRequired[str]
+    node_name: NotRequired[str | None]
+    restarting: NotRequired[str | None]
+    restart_pending: NotRequired[bool]
 
 
 class RepairStatus(TypedDict):

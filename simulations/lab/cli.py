@@ -16,8 +16,8 @@ import click
 from click.core import ParameterSource
 
 from meshd.cli.diagnose.ui import serve_pages
-from meshd.cli.examples import with_examples
-from meshd.cli.usage import usage_error
+from meshd.cli.help.examples import with_examples
+from meshd.cli.help.usage import usage_error
 from meshd.errors import MeshdError, UsageError
 from simulations.lab import lifecycle
 from simulations.lab.base.paths import LabPaths, NatKind

@@ -86,7 +86,7 @@ def test_each_path_in_a_message_is_really_used() -> None:
     named = {
         name.rstrip("."): place
         for place, text in texts()
-        if "cli/examples.py" not in place
+        if "cli/help/examples.py" not in place
         for name in path.findall(text)
     }
     assert len(named) > 10

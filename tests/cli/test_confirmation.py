@@ -12,7 +12,7 @@ import click
 import pytest
 from syrupy.assertion import SnapshotAssertion
 
-from meshd.cli import usage
+from meshd.cli.help import usage
 from tests.cli.conftest import Machine, Meshd
 from tests.cli.fake_daemon import RESIZING, FakeDaemon
 from tests.cli.test_examples import COMMANDS, run

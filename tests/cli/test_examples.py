@@ -12,7 +12,7 @@ import click
 import pytest
 
 from meshd.cli import client, main, meshd
-from meshd.cli.examples import examples_of
+from meshd.cli.help.examples import examples_of
 from simulations.lab import cli as laboratory
 from simulations.lab.base import paths as places
 from tests.cli.conftest import Meshd
@@ -71,7 +71,7 @@ def test_every_command_has_help_that_ends_with_three_examples(
     assert shown[0] == shown[1]
     _, _, end = shown[0].partition("\nExamples:\n")
     lines = end.splitlines()
-    assert len(lines) == 3, f"{path}: give it three lines in meshd/cli/examples.py"
+    assert len(lines) == 3, f"{path}: give it three lines in meshd/cli/help/examples.py"
     assert len(set(lines)) == 3
     assert any(line.strip().startswith(path) for line in lines)
     assert all(len(line) <= 100 for line in lines)

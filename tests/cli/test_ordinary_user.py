@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 import pytest
 
-from meshd.cli.examples import first_example
+from meshd.cli.help.examples import first_example
 from tests.cli.fake_daemon import running
 from tests.cli.test_examples import COMMANDS
 from tests.timeouts import WAIT_MAX_S

@@ -130,6 +130,7 @@ class Machine:
         return subprocess.run(
             ["nsenter", "--target", str(self._init_pid()), "--all", "sh", "-c", command],
             env={"PATH": _PATH, "HOME": "/root", "LANG": "C.UTF-8"} | _NO_CHANNELS,
+            stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
@@ -145,7 +146,7 @@ class Machine:
     def wait_for(self, command: str) -> None:
         """Wait until a shell command succeeds."""
         deadline = time.monotonic() + WAIT_MAX_S
-        while time.monotonic() < deadline and self._is_running():
+        while time.monotonic() < deadline and self.is_on():
             if self._init_pid() and self.run(command).returncode == 0:
                 return
             time.sleep(0.1)
@@ -173,7 +174,7 @@ class Machine:
         assert self._process is not None
         self._process.wait(WAIT_MAX_S)
 
-    def _is_running(self) -> bool:
+    def is_on(self) -> bool:
         return self._process is not None and self._process.poll() is None
 
     def _init_pid(self) -> int:

@@ -21,7 +21,7 @@ import click
 
 from meshd.cli.access import kubeconfig_file
 from meshd.cli.access.kubeconfig_file import Access, ParseError
-from meshd.cli.client import Client
+from meshd.cli.client import RUN_DIR, Client
 from meshd.cli.cluster.status import is_gone
 from meshd.cli.output import cell, hint, read_input, run_dir_option
 from meshd.domain.net.ports import api_url
@@ -58,7 +58,7 @@ _OUTPUT_MAX_BYTES = 1 << 18
     help="Private key of an admin in p2p.meshd.admins; needed on a worker. - reads stdin.",
 )
 @click.option(
-    "--via", metavar="USER@HOST",
+    "--via", metavar="USER@HOST", envvar="MESHD_VIA",
     help="Fetch the kubeconfig from the server HOST over SSH; kubectl then uses HOST.",
 )  # fmt: skip
 @run_dir_option
@@ -103,6 +103,12 @@ def kubeconfig(
         _write(Path(path), access, others, force=force)
 
 
+def merge_from_server(host: str, vip: str | None, *, set_current: bool) -> None:
+    """Merge the kubeconfig of a server into the user's own. It uses the VIP, if there is one."""
+    access = _from_ssh(host, RUN_DIR, vip)
+    _merge(_default_path(os.environ), access, set_current=set_current, force=False)
+
+
 def _from_daemon(run_dir: Path, key_file: str | None) -> tuple[Access, list[str]]:
     """Return admin credentials from the local daemon, and the URLs of the other servers."""
     client = Client(run_dir)
@@ -119,8 +125,8 @@ def _from_daemon(run_dir: Path, key_file: str | None) -> tuple[Access, list[str]
     return replace(access, each_server=_named_servers(status)), others
 
 
-def _from_ssh(destination: str, run_dir: Path) -> Access:
-    """Fetch admin credentials from a server over SSH, using its SSH host as the API endpoint.
+def _from_ssh(destination: str, run_dir: Path, vip: str | None = None) -> Access:
+    """Fetch admin credentials from a server over SSH, for the VIP or else its SSH host.
 
     Only the certificates and the key are copied, because a kubeconfig can make kubectl run code.
     """
@@ -131,7 +137,9 @@ def _from_ssh(destination: str, run_dir: Path) -> Access:
     try:
         called = kubeconfig_file.current_context(text).removeprefix(kubeconfig_file.PREFIX)
         name = kubeconfig_file.context_name("cluster", called[:200])
-        access = kubeconfig_file.read_access(text, name=name, server=api_url(settings["hostname"]))
+        access = kubeconfig_file.read_access(
+            text, name=name, server=api_url(vip or settings["hostname"])
+        )
     except (ParseError, KeyError) as error:
         what = cell(f"the output from {destination} is not a kubeconfig: {error}")
         raise MeshdError("MESH-7057", what) from None

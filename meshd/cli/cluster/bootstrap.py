@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 _POLL_INTERVAL_S = 0.5
 _SNAPSHOT_TIMEOUT_S = 600.0
-_PATH = "/v1/bootstrap/reset"
+RESET_PATH = "/v1/bootstrap/reset"
 _NO_VIP = (
     "no machine will reach it. After the reset, set kubevip.eip to a free address of the servers' "
     "new subnet in every cloud-config, and restart meshd everywhere (`systemctl restart meshd`)"
@@ -175,7 +175,7 @@ def preview_reset(
     } | ({"roll_back": True} if roll_back else {})
     # The daemon reads the whole snapshot first, which can be slow.
     timeout_s = None if snapshot is None else _SNAPSHOT_TIMEOUT_S
-    shown = cast("ResetPreview", client.post(_PATH, wanted, timeout_s=timeout_s))
+    shown = cast("ResetPreview", client.post(RESET_PATH, wanted, timeout_s=timeout_s))
     what = "rollback to a snapshot" if roll_back else "reset of etcd's membership"
     click.echo(f"{what} on {shown['node']}, cluster {shown['cluster_id']}:")
     _print_plan(shown, snapshot)
@@ -200,8 +200,8 @@ def read_cluster_id(given: str | None, expected: str) -> str:
 def run_reset(client: Client, wanted: Json, cluster_id: str) -> None:
     """Start a reset, and print its progress until it has ended."""
     timeout_s = _SNAPSHOT_TIMEOUT_S if wanted["snapshot"] else None
-    client.post(_PATH, wanted | {"cluster_id": cluster_id}, timeout_s=timeout_s)
-    _follow_progress(client, rolls_back="roll_back" in wanted)
+    client.post(RESET_PATH, wanted | {"cluster_id": cluster_id}, timeout_s=timeout_s)
+    follow_reset(client, rolls_back="roll_back" in wanted)
 
 
 def _resolve_snapshot(snapshot: Path) -> Path:
@@ -249,11 +249,11 @@ def _join_names(names: list[str]) -> str:
     return join_names(names) or "none"
 
 
-def _follow_progress(client: Client, *, rolls_back: bool) -> None:
+def follow_reset(client: Client, *, rolls_back: bool) -> None:
     """Print the progress of an etcd reset until it ends. The reset continues if the CLI exits."""
     printed, stages = "", _ROLLBACK_STAGES if rolls_back else _STAGES
     while True:
-        progress = client.get(_PATH)
+        progress = client.get(RESET_PATH)
         stage = progress["stage"]
         if stage is None:
             break

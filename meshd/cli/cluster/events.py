@@ -31,7 +31,7 @@ KIND_WIDTH = 16
     metavar="10m",
     help="Show only events newer than this, such as 90s, 10m or 1h30m.",
 )
-@output_option("table", "json")
+@output_option("table", "json", "yaml")
 @run_dir_option
 def events(since_s: float | None, output: str, run_dir: Path, *, follow: bool) -> None:
     """Show this machine's event history. With -f -o json, print JSON lines.
@@ -45,16 +45,24 @@ def events(since_s: float | None, output: str, run_dir: Path, *, follow: bool) -
     if since_s is not None:
         earliest_ms = (datetime.now(tz=UTC).timestamp() - since_s) * 1000
         found = [event for event in found if event["wall_ms"] >= earliest_ms]
-    if output == "json" and not follow:
+    if output != "table" and not follow:
         print_object({**content, "events": found}, output)
         return
     for event in found:
-        click.echo(_line(event, output))
+        _print_event(event, output)
     if not follow:
         return
     for new in client.follow("/v1/events", after=str(last)):
-        click.echo(_line(cast("Event", new), output))
+        _print_event(cast("Event", new), output)
     raise DaemonUnreachable("MESH-7019", "the event stream ended, because the daemon stopped")
+
+
+def _print_event(event: Event, output: str) -> None:
+    if output == "yaml":
+        click.echo("---")
+        print_object(event, output)
+    else:
+        click.echo(_line(event, output))
 
 
 def _line(event: Event, output: str) -> str:

@@ -200,15 +200,10 @@ def server_count(content: Status) -> int:
 
 
 def _format_quorum(content: Status) -> str:
-    """Describe the bootstrap quorum or, once the cluster has formed, the token's usage."""
+    """Describe the bootstrap quorum, until the cluster has formed."""
     network = content["network"]
     if content["genesis"]["phase"] == "formed":
-        most = network["nodes_max"]
-        used = sum(node.get("may_vote", 0) for node in content["nodes"])  # Absent in older daemons.
-        if most in (None, 1) or not used:
-            return ""
-        have = "has" if used == 1 else "have"
-        return f"   the token allows {most} machines, and {used} {have} used it"
+        return ""
     if network["quorum"] == 1:
         return "   no other machine is needed to start the cluster"
     agree = f"{network['quorum']} machines must agree on the first server"

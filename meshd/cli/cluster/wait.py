@@ -184,6 +184,16 @@ def _check_local_k3s(content: Status) -> str | None:
     return None
 
 
+def _check_applied(content: Status) -> str | None:
+    for node in (node for node in content["nodes"] if node["state"] == "alive"):
+        if why := node.get("restarting"):
+            return f"k3s on {node['name']} is restarting: {why}"
+    due = [
+        o["name"] for o in content["nodes"] if o["state"] == "alive" and o.get("restart_pending")
+    ]
+    return f"k3s has yet to restart on {', '.join(due)}" if due else check_ready(content)
+
+
 def _check_nodes(count: int, content: Status) -> str | None:
     have = content["cluster"]["nodes_ready"] or 0
     return None if have >= count else f"{have} of {count} Nodes are Ready"
@@ -211,6 +221,11 @@ GOALS: dict[str, tuple[WaitStep, ...]] = {
         WaitStep(label="this machine to be Ready", missing=check_ready),
     ),
 }
+
+GOALS["applied"] = (
+    *GOALS["formed"],
+    WaitStep(label="the settings to apply", missing=_check_applied),
+)
 
 NEW_NODE_STEPS = (
     *GOALS["formed"],
@@ -277,7 +292,7 @@ class Progress:
     type=_parse_goal,
     shell_complete=_complete_goal,
     required=True,
-    metavar="joined|formed|role|vip|ready|nodes=N",
+    metavar="joined|formed|role|vip|ready|applied|nodes=N",
     help="The state to wait for.",
 )
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True)
@@ -291,6 +306,7 @@ def wait(steps: tuple[WaitStep, ...], timeout_s: float, run_dir: Path) -> None:
     role     this machine knows whether it is a server or a worker
     vip      the virtual IP (VIP) responds
     ready    all servers and this machine are Ready in Kubernetes
+    applied  ready, and no restart of k3s is pending, as after a change of settings
     nodes=N  N Nodes are Ready in Kubernetes
     """
     wait_until(steps, timeout_s, run_dir)

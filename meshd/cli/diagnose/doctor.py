@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from meshd.cli import init_system
-from meshd.cli.client import Client
+from meshd.cli.client import Client, is_cluster_machine
 from meshd.cli.options import state_dir_option
 from meshd.cli.output import (
     cell,
@@ -35,7 +35,7 @@ _COLOURS = {"OK": "green", "WARN": "yellow", "FAIL": "red"}
 
 @click.command()
 @config_option
-@output_option("table", "json")
+@output_option("table", "json", "yaml")
 @state_dir_option
 @run_dir_option
 def doctor(config: tuple[Path, ...], output: str, state_dir: Path, run_dir: Path) -> int:
@@ -46,7 +46,7 @@ def doctor(config: tuple[Path, ...], output: str, state_dir: Path, run_dir: Path
     """
     findings = run_checks(config, state_dir, run_dir)
     first = diagnosis(findings)
-    if output == "json":
+    if output != "table":
         print_object(diagnosis_json(findings), output)
     else:
         click.echo(format_results(findings, coloured=wants_colour(sys.stdout)))
@@ -135,8 +135,8 @@ def _query_daemon(state_dir: Path, run_dir: Path) -> DaemonResponse:
     except DaemonUnreachable as error:
         is_busy = isinstance(error.__context__, TimeoutError)
         fix = error.fix
-        if init_system.is_installed() and not is_busy:
-            fix = f"start it with `meshd up`; for its log, see {init_system.log_location()}"
+        if init_system.is_installed() and is_cluster_machine(run_dir) and not is_busy:
+            fix = "start it with `meshd up`; `meshd logs` shows its log"
         unreachable = DaemonUnreachable(error.code, error.what, fix=fix).finding
         if not (is_busy or os.access(state_dir / "identity.key", os.F_OK)):
             # The machine has never been part of a cluster.

@@ -33,8 +33,8 @@ from meshd.cli.diagnose.doctor import (
     service_environment,
 )
 from meshd.cli.options import require_readable, state_dir_option
-from meshd.cli.output import cell, config_option, run_dir_option
-from meshd.errors import MeshdError, error_text
+from meshd.cli.output import cell, config_option, output_file, run_dir_option
+from meshd.errors import MeshdError
 from meshd.ui import document
 
 if TYPE_CHECKING:
@@ -88,29 +88,22 @@ _CONTENT = {
 @state_dir_option
 @run_dir_option
 def support(file: Path | None, config: tuple[Path, ...], state_dir: Path, run_dir: Path) -> None:
-    """Write a support bundle for a bug report to FILE (.tar.gz), without secrets.
+    """Write a support bundle for a bug report to FILE (.tar.gz, or -), without secrets.
 
     It prints the bundle's contents, and the names that it reveals. If the daemon is down, the
     bundle has only local data.  [default: meshd-support-HOSTNAME-TIME.tar.gz]
     """
-    from meshd.host.files import atomic_writer
     from meshd.host.machine import read_hostname
 
     now = datetime.now(UTC)
     name = f"meshd-support-{read_hostname()}-{now:%Y%m%d-%H%M%S}"
     target = file or Path(f"{name}.tar.gz")
-    if target.exists():
-        raise MeshdError("MESH-7050", f"{target} exists already", fix="name another file")
     require_readable(state_dir)
-    redaction = build_redaction(state_dir)
-    parts = dict(_bundle_files(config, state_dir, run_dir, redaction))
-    readme = _readme(parts)
-    try:
-        with atomic_writer(target, 0o600, None) as out:
-            _pack(out, name, now, {"README.txt": readme.encode(), **parts})
-    except OSError as error:
-        raise MeshdError("MESH-7050", f"{target} cannot be written: {error_text(error)}") from error
-    click.echo(f"{target}\n\n{readme}", nl=False)
+    with output_file(target) as out:
+        parts = dict(_bundle_files(config, state_dir, run_dir, build_redaction(state_dir)))
+        readme = _readme(parts)
+        _pack(out, name, now, {"README.txt": readme.encode(), **parts})
+    click.echo(f"\n{readme}", nl=False, err=target == Path("-"))
 
 
 def build_redaction(state_dir: Path) -> Redactor:

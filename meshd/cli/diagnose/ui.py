@@ -19,6 +19,7 @@ import click
 
 from meshd.cli.client import SOCKETS, Client
 from meshd.cli.output import hint, print_qr_code, run_dir_option
+from meshd.cli.remote.via import VARIABLE, is_from_variable
 from meshd.errors import MeshdError, UsageError, error_text
 
 if TYPE_CHECKING:
@@ -30,7 +31,9 @@ LISTEN_LIMIT_S = 3600.0
 
 @click.command()
 @click.argument("file", required=False, type=click.Path(path_type=Path, dir_okay=False))
-@click.option("--via", metavar="USER@HOST", help="Connect to the daemon on HOST over SSH.")
+@click.option(
+    "--via", metavar="USER@HOST", envvar=VARIABLE, help="Connect to the daemon on HOST over SSH."
+)
 @click.option(
     "--save", "saved", metavar="FILE", type=click.Path(path_type=Path, dir_okay=False),
     help="Save the dashboard and its history in one file, which opens offline.",
@@ -49,7 +52,7 @@ def ui(
     `meshd support`.
     """
     if file is not None:
-        if via or saved:
+        if saved or (via and not is_from_variable(click.get_current_context())):
             raise UsageError("MESH-7082", "FILE cannot be used with --via or --save")
         from meshd.cli.diagnose.archive import load_archive
         from meshd.ui import document

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import shlex
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -31,6 +32,7 @@ from meshd.cli.cluster.wait import (
 from meshd.cli.options import KAIROS_MARK, duration, state_dir_option
 from meshd.cli.output import cell, run_dir_option
 from meshd.errors import ConfigError, MeshdError, NotPermitted, TimedOut
+from meshd.host.launcher import PACKAGED, meshd_command, shipped_directory
 
 if TYPE_CHECKING:
     from meshd.config import Settings
@@ -50,7 +52,7 @@ CONNECT_TIMEOUT_S = 10.0
 
 UNITS = Path("/etc/systemd/system")
 KAIROS_AGENT = Path("/usr/bin/kairos-agent")
-_OWN_UNITS = Path(__file__).absolute().parents[3] / "packaging" / "systemd"
+_OWN_UNITS = shipped_directory("packaging/systemd")
 UNIT_HEADER = "# Made by `meshd up`. The package of meshd removes it.\n"
 
 
@@ -63,15 +65,19 @@ class SetupStep:
     is_config: bool = False
 
 
+k3s_from_option = click.option(
+    "--k3s-from", metavar="DIR", type=click.Path(path_type=Path),
+    help="Install k3s and its images from this bundle or directory.",
+)  # fmt: skip
+
+
 @click.command()
 @click.option(
     "--config", metavar="FILE", type=click.Path(path_type=Path),
     help="Install this cloud-config on the machine.",
 )  # fmt: skip
-@click.option(
-    "--k3s-from", metavar="DIR", type=click.Path(path_type=Path),
-    help="Install k3s and its images from this bundle or directory.",
-)  # fmt: skip
+@k3s_from_option
+@click.option("--no-wait", is_flag=True, help="Return once meshd has started.")
 @click.option("--dry-run", is_flag=True, help="Run the checks, and show the pending steps.")
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True,
     help="How long to wait for the cluster. After that, meshd continues in the background.",
@@ -86,6 +92,7 @@ def up(
     run_dir: Path,
     *,
     dry_run: bool,
+    no_wait: bool,
 ) -> None:
     """Join this machine to its cluster, and start meshd at every boot.
 
@@ -100,7 +107,7 @@ def up(
     names_timeout = source is not ParameterSource.DEFAULT
     with init_system.disk_errors():
         formed = in_formed_cluster(state_dir)
-        changes = tuple(_plan_steps(config, k3s_from, state_dir, formed=formed))
+        changes = tuple(plan_steps(config, k3s_from, state_dir, run_dir, formed=formed))
         is_new = not formed and any(one.is_config for one in changes)
         for change in changes:
             if not dry_run:
@@ -108,7 +115,7 @@ def up(
             print(f"{'to do' if dry_run else 'done'}: {change.description}", flush=True)
     if not changes:
         print("nothing to do: meshd is installed and running", flush=True)
-    if not dry_run:
+    if not (dry_run or no_wait):
         # OpenRC returns before the daemon responds.
         steps = NEW_NODE_STEPS if is_new and not names_timeout else GOALS["ready"]
         content = _wait(steps, timeout_s, run_dir, state_dir / "k3s" / "k3s.log")
@@ -167,8 +174,8 @@ def _peers_connected(content: Status) -> bool:
     return len(here) > FULL_MESH_MAX or all(one["path"] for one in here)
 
 
-def _plan_steps(
-    config: Path | None, k3s_from: Path | None, state_dir: Path, *, formed: bool
+def plan_steps(
+    config: Path | None, k3s_from: Path | None, state_dir: Path, run_dir: Path, *, formed: bool
 ) -> Iterator[SetupStep]:
     """Run the preflight checks, and yield the pending setup steps in order."""
     from meshd.cli.machine.k3s_from import OfflineInstall
@@ -193,13 +200,27 @@ def _plan_steps(
             fix=f"set p2p.meshd.k3s_version, and meshd fetches it. Or run `{INSTALL}`, which does "
             "not start it; without internet, `meshd up --k3s-from DIR` installs it",
         )
-    units = tuple(_unit_steps())
-    is_new_here = bool(units or placed)
-    yield from (*units, *placed)
-    start = partial(init_system.start, restart=is_new_here)
+    yield from service_steps(placed, run_dir)
+
+
+def service_steps(placed: tuple[SetupStep, ...], run_dir: Path) -> Iterator[SetupStep]:
+    """Yield the steps that install the units and the cloud-config, and (re)start meshd."""
+    units, outdated = tuple(_unit_steps()), run_dir / "restart-required"
+    restarts = bool(units or placed) or outdated.exists()
+
+    def place(step: SetupStep) -> None:
+        with suppress(FileNotFoundError):  # No daemon has run since the boot.
+            outdated.touch()  # If this run ends before the restart, the next one finds no change.
+        step.apply()
+
+    def start() -> None:
+        init_system.start(restart=restarts)
+        outdated.unlink(missing_ok=True)
+
+    yield from (*units, *(replace(step, apply=partial(place, step)) for step in placed))
     if units or not init_system.is_enabled_and_running():
         yield SetupStep("start meshd, now and at every boot", start)
-    elif placed:
+    elif restarts:
         yield SetupStep("restart meshd; k3s keeps running", start)
 
 
@@ -241,8 +262,6 @@ def _config_steps(given: Path, path: Path) -> Iterator[SetupStep]:
 
 def _unit_steps() -> Iterator[SetupStep]:
     """Yield the steps that install meshd's systemd units, if no package has installed them."""
-    from meshd.host.launcher import PACKAGED, meshd_command
-
     if init_system.is_installed():
         return
     if not init_system.has_systemd() or not _OWN_UNITS.is_dir():

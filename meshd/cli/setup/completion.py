@@ -16,8 +16,13 @@ def completion(shell: str) -> None:
     zsh    source <(meshd completion zsh)       permanently: in ~/.zshrc
     fish   meshd completion fish | source       permanently: in ~/.config/fish/config.fish
     """
+    click.echo(completion_script(shell))
+
+
+def completion_script(shell: str) -> str:
+    """Return the completion script for a shell."""
     from meshd.cli import meshd
 
     script = get_completion_class(shell)
     assert script is not None
-    click.echo(script(meshd, {}, "meshd", "_MESHD_COMPLETE").source())
+    return script(meshd, {}, "meshd", "_MESHD_COMPLETE").source()

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 import click
 
 from meshd.cli.cluster.releases import channel_resolver, channels_option, exact_release
-from meshd.cli.output import config_option, hint, print_object
+from meshd.cli.output import config_option, hint, output_option, print_object
 from meshd.cli.setup.token import nodes_option, read_token, seed_option
 from meshd.errors import ConfigError, MeshdError, printable, remedy
 
@@ -30,8 +30,9 @@ def config() -> None:
 @config.command(short_help="Show every error in the files.")
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE…]")
 @click.option(
-    "--format", "form", type=click.Choice(["text", "json", "github"]), default="text",
-    show_default=True, help="text: FILE:LINE:COL: message. github: workflow annotations.",
+    "-o", "--format", "--output", "form", type=click.Choice(["text", "json", "yaml", "github"]),
+    default="text", show_default=True,
+    help="text: FILE:LINE:COL: message. github: workflow annotations.",
 )  # fmt: skip
 def validate(files: tuple[Path, ...], form: str) -> int:
     """Show every error in FILE… as FILE:LINE:COL: message; exit 6 if there are any.
@@ -52,7 +53,7 @@ def validate(files: tuple[Path, ...], form: str) -> int:
     warnings += [item for item in found.findings if item.code not in STRICT_CODES]
     # The daemon sees the other nodes, so it gives this warning only if votes are really missing.
     warnings += quorum_warnings(found.settings, found.checked) if found.settings else ()
-    if form == "json":
+    if form in ("json", "yaml"):
         report = {
             "api_version": "meshd/v1",
             "kind": "ConfigValidation",
@@ -61,7 +62,7 @@ def validate(files: tuple[Path, ...], form: str) -> int:
             "errors": [_problem_json(item) for item in errors],
             "warnings": [_problem_json(item) for item in warnings],
         }
-        print_object(report, "json")
+        print_object(report, form)
     elif form == "github":
         for word, items in (("error", errors), ("warning", warnings)):
             for item in items:
@@ -115,7 +116,8 @@ def _escaped(text: str) -> str:
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE…]")
 @config_option
 @click.option("--origin", is_flag=True, help="Show the source of every value, including defaults.")
-def show(files: tuple[Path, ...], config: tuple[Path, ...], *, origin: bool) -> int:
+@output_option("yaml", "json")
+def show(files: tuple[Path, ...], config: tuple[Path, ...], output: str, *, origin: bool) -> int:
     """Show the merged configuration of FILE…: meshd's sections only, without secrets.
 
     Files, directories and `-` (stdin) are merged in the given order. Without FILE it uses all of
@@ -128,11 +130,19 @@ def show(files: tuple[Path, ...], config: tuple[Path, ...], *, origin: bool) -> 
     found = read_configuration((*config, *files) or None, os.environ, files_only=bool(files))
     unread = () if found.sources.errors else (no_files_message((*config, *files)),)
     for name in found.sources.names or unread:
-        click.echo(printable(f"# {name}"))
-    if origin:
+        click.echo(printable(f"# {name}"), err=output == "json")
+    if origin and output == "json":
+        print_object(
+            {
+                key: {"value": json.loads(value), "origin": str(place)}
+                for key, value, place in _values(found)
+            },
+            output,
+        )
+    elif origin:
         click.echo("\n".join(lines_with_origin(found)))
-    elif (content := redacted(found.sources.content)).entries:
-        print_object(interpreted_values(content), "yaml")
+    elif (content := redacted(found.sources.content)).entries or output == "json":
+        print_object(interpreted_values(content), output)
     for item in found.errors:
         click.echo(_format_problem(item), err=True)
     return ConfigError.exit_code if found.errors else 0
@@ -140,19 +150,36 @@ def show(files: tuple[Path, ...], config: tuple[Path, ...], *, origin: bool) -> 
 
 def lines_with_origin(found: Configuration) -> Iterator[str]:
     """Yield a line for each setting, with secrets redacted and with the setting's source."""
-    from meshd.config.redact import default_values, flatten, redacted
-
-    values = (*flatten(redacted(found.sources.content)), *default_values(found.checked))
-    for path, value, origin in values:
+    for path, value, origin in _values(found):
         yield printable(f"{path}: {value}  # {origin}")
 
 
+def _values(found: Configuration) -> tuple[tuple[str, str, object], ...]:
+    from meshd.config.redact import default_values, flatten, redacted
+
+    return (*flatten(redacted(found.sources.content)), *default_values(found.checked))
+
+
+@config.command("user-data", short_help="Print FILE as user data for cloud-init.")
+@click.argument("file", type=click.Path(path_type=Path, dir_okay=False))
+def user_data(file: Path) -> None:
+    """Print user data that writes FILE on a machine, and that passes cloud-init's schema check.
+
+    Append your own keys, such as `users` or `packages`. The output contains the token.
+    """
+    from meshd.config.shared_file import SharedFile
+    from meshd.config.template import render_user_data
+
+    click.echo(render_user_data(SharedFile.read(file).text), nl=False)
+
+
 @config.command(short_help="Print the JSON Schema of the files.")
-def schema() -> None:
+@output_option("json", "yaml")
+def schema(output: str) -> None:
     """Print the JSON Schema of the files, for editors and other checkers."""
     from meshd.config.schema.json_schema import json_schema
 
-    click.echo(json.dumps(json_schema(), indent=2, ensure_ascii=False))
+    print_object(json_schema(), output)
 
 
 @config.command()
@@ -211,7 +238,7 @@ def init(
     )  # fmt: skip
     text = render()  # Invalid options are refused before a request is sent or a key is made.
     if not file.exists():
-        version = _first_k3s(k3s or ("none" if offline else None), channels)
+        version = first_k3s(k3s or ("none" if offline else None), channels)
         text = render(k3s_version=version, signer=_own_signer() if offline else None)
     if file == Path("-"):
         click.echo(text, nl=False)
@@ -220,7 +247,7 @@ def init(
     room = ""
     if given is None and nodes is None:
         most = Bounds.bounded(control_plane=control_plane or CONTROL_PLANE_DEFAULT).nodes_max
-        room = f"It allows {most} machines (--nodes). More need a join token, and stay workers.\n"
+        room = f"Start with at most {most} machines (--nodes). Later, any number can join.\n"
     click.echo(
         f"{file} contains the token: keep it secret ({beside} is a schema for editors).\n{room}"
         f"Copy it to every machine, and run `meshd up --config {shlex.quote(file.name)}` there.\n"
@@ -229,7 +256,7 @@ def init(
     )
 
 
-def _first_k3s(given: str | None, channels: str) -> str | None:
+def first_k3s(given: str | None, channels: str) -> str | None:
     """Return the release for `k3s_version`. The default is left out if its channel fails."""
     try:
         return (

@@ -197,7 +197,7 @@ class Settings:
         values.list_of(values.choice(_DISCOVERY)),
         "How to find other machines. With `[lan]`, nothing is sent beyond this machine's own "
         "subnets. `dht` finds other sites through BitTorrent's public DHT, `https` through "
-        "`p2p.meshd.meeting_url` (docs/explanation/networks.md).",
+        "`p2p.meshd.meeting_url` (`meshd manual networks`).",
         default=("lan", "seeds"),
     )
     dht_nodes: tuple[str, ...] = setting(
@@ -284,7 +284,7 @@ class Settings:
     signers: tuple[str, ...] = setting(
         "p2p.meshd.signers",
         values.list_of(values.signer, unique=True),
-        "Public keys that sign bundles (docs/how-to/air-gap.md). If set, this machine "
+        "Public keys that sign bundles (`meshd manual air-gap`). If set, this machine "
         "fetches only a k3s "
         "that one of them has signed, and never contacts k3s' own download server.",
         default=(),
@@ -293,7 +293,7 @@ class Settings:
         "p2p.meshd.relays",
         values.list_of(values.node_name, unique=True),
         "Names of the machines that forward connections where there is no direct path. The same "
-        "on every machine. If unset, all machines do (docs/explanation/networks.md).",
+        "on every machine. If unset, all machines do (`meshd manual networks`).",
         default=(),
     )
     relay_service: RelayService = setting(

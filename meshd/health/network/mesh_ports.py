@@ -232,7 +232,7 @@ def _how_to_open(addresses: Sequence[str], firewall: str) -> str:
     command = firewall_command(firewall, needed, addresses, pods=pods, services=services)
     how = f"allow TCP and UDP {MESH_PORT} on every machine"
     if command is None:
-        return f"{how} (docs/reference/requirements.md lists all ports)"
+        return f"{how} (`meshd manual requirements` lists all ports)"
     return f"{how}{persistence_advice(firewall)}; this also opens k3s' ports: {command}"
 
 

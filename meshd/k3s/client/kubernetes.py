@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from http import HTTPStatus
+from pathlib import Path
 
 import msgspec
 
@@ -43,7 +45,7 @@ class ClusterApi(ServerApi):
     async def manage_snapshots(self, operation: str, names: Sequence[str]) -> str:
         """Send the request of `k3s etcd-snapshot`; return why it failed, or "".
 
-        It uses k3s' default directory, and no S3 (k3s pkg/etcd/snapshot_handler.go).
+        It uses k3s' default directory, and neither S3 nor zip (k3s pkg/etcd/snapshot_handler.go).
         """
         if not await self._connect() or self._as_node is None:
             return self._connect_error
@@ -52,7 +54,9 @@ class ClusterApi(ServerApi):
                 "POST",
                 "/db/snapshot",
                 within_s=SNAPSHOT_TIMEOUT_S,
-                content=msgspec.json.encode({"operation": operation, "name": names}),
+                content=msgspec.json.encode(
+                    {"operation": operation, "name": names, "compress": False}
+                ),
                 headers=basic_auth("server", self._passwords["server"]),
             )
         except NoResponse:
@@ -60,3 +64,18 @@ class ClusterApi(ServerApi):
         return (
             "" if answer.status == HTTPStatus.OK else f"HTTP {answer.status}: {answer.text[:300]}"
         )
+
+
+@asynccontextmanager
+async def local_api(paths: K3sPaths) -> AsyncIterator[ClusterApi]:
+    """Yield a client of this server for a command, which has no token but k3s' own file."""
+    api = ClusterApi(paths, password=read_password(paths.server / "token"))
+    try:
+        yield api
+    finally:
+        await api.close()
+
+
+def read_password(file: Path) -> str:
+    """Return the password in a token file of k3s: `K10<hash>::<user>:<password>`."""
+    return file.read_text(encoding="utf-8").strip().partition("::")[2].partition(":")[2]

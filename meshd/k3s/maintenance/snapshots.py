@@ -1,4 +1,4 @@
-"""The etcd snapshots that a server takes before each step of an upgrade."""
+"""The etcd snapshots that a server takes for a backup, and before each step of an upgrade."""
 
 from __future__ import annotations
 
@@ -23,8 +23,7 @@ def find_snapshot(paths: K3sPaths, version: str) -> Path | None:
 
 def has_fresh_snapshot(paths: K3sPaths, version: str) -> bool:
     """Return whether this server has a recent snapshot for the upgrade to a version."""
-    found, now = find_snapshot(paths, version), time.clock_gettime(time.CLOCK_REALTIME)
-    return found is not None and abs(now - found.stat().st_mtime) < FRESH_S
+    return _fresh(paths, _name_for(version)) is not None
 
 
 async def take_snapshot(api: ClusterApi, paths: K3sPaths, version: str) -> None:
@@ -33,12 +32,23 @@ async def take_snapshot(api: ClusterApi, paths: K3sPaths, version: str) -> None:
     Raises:
         MeshdError: k3s did not save it.
     """
-    why = await api.manage_snapshots("save", [_name_for(version)])
-    if not has_fresh_snapshot(paths, version):
-        why = why or f"k3s wrote no file to {paths.snapshots}"
-        raise MeshdError("MESH-5085", f"the etcd snapshot failed: {why}")
+    await save_snapshot(api, paths, _name_for(version))
     if old := _newest_first(paths, _PREFIX)[_KEPT:]:
         await api.manage_snapshots("delete", [one.name for one in old])
+
+
+async def save_snapshot(api: ClusterApi, paths: K3sPaths, name: str) -> Path:
+    """Have k3s save a snapshot on this disk, and return its file. Raises `MeshdError`."""
+    why = await api.manage_snapshots("save", [name])
+    if (found := _fresh(paths, name)) is None:
+        why = why or f"k3s wrote no file to {paths.snapshots}"
+        raise MeshdError("MESH-5085", f"the etcd snapshot failed: {why}")
+    return found
+
+
+def _fresh(paths: K3sPaths, name: str) -> Path | None:
+    now, newest = time.clock_gettime(time.CLOCK_REALTIME), _newest_first(paths, name)[:1]
+    return next((one for one in newest if abs(now - one.stat().st_mtime) < FRESH_S), None)
 
 
 def _name_for(version: str) -> str:

@@ -104,7 +104,7 @@ def pause_for_roll_back(
     yield waiting(
         f"{desired.pause[0]} to roll the cluster back; k3s on this machine stays stopped until "
         "then. If that machine is off, switch it on; if it is lost, see "
-        "docs/reference/disaster-recovery.md"
+        "`meshd manual disaster-recovery`"
     )
 
 

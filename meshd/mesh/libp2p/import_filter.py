@@ -16,6 +16,8 @@ from importlib.abc import Loader, MetaPathFinder
 from importlib.machinery import ModuleSpec, PathFinder
 from types import ModuleType
 
+from meshd.host.launcher import BUNDLED
+
 _BARE = ("libp2p", "libp2p.transport")
 _ABSENT = (
     "Crypto",  # RSA keys and pre-shared-key networks.
@@ -75,6 +77,8 @@ def _is_absent(name: str) -> bool:
 @contextmanager
 def filtered_imports() -> Iterator[None]:
     """Within this context, import libp2p's modules without their unused dependencies."""
+    if (own := BUNDLED / "python").is_dir():  # The wheel carries libp2p (ADR 0004).
+        sys.path.insert(0, str(own))
     finder = _Finder()
     real = {name: sys.modules.pop(name) for name in [*sys.modules] if _is_absent(name)}
     sys.meta_path.insert(0, finder)

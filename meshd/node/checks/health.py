@@ -194,7 +194,7 @@ def _lost_servers(directory: Directory, servers: Collection[NodeId]) -> Iterator
         fix = (
             "power them on; if they are on, repair this machine's network. The cluster then "
             "recovers automatically. Only if they will never run again, see "
-            "docs/reference/disaster-recovery.md"
+            "`meshd manual disaster-recovery`"
         )
     severity: Literal["error", "warning"] = "error" if spare < 0 else "warning"
     state = f"{left} of {len(servers)} servers left, {meaning}"
@@ -237,14 +237,14 @@ def _recovery_advice(
         dead = " --confirm-dead ".join(sorted(map(node_name_of, wiped)))
         return (
             f"{first} continue with the database of {left[0]}: run `meshd bootstrap reset "
-            f"--confirm-dead {dead} --dry-run` there, and see docs/reference/disaster-recovery.md"
+            f"--confirm-dead {dead} --dry-run` there, and see `meshd manual disaster-recovery`"
         )
     if away:
         return (
             f"{first} bring back {join_names(away, last='or')}: no other machine has a database "
             "to continue with"
         )
-    return f"{first} no database is left: see docs/reference/disaster-recovery.md"
+    return f"{first} no database is left: see `meshd manual disaster-recovery`"
 
 
 def _lost_databases(directory: Directory, servers: Collection[NodeId]) -> Iterator[Finding]:
@@ -282,7 +282,7 @@ def _lost_databases(directory: Directory, servers: Collection[NodeId]) -> Iterat
         code="MESH-3319",
         text=f"the k3s database is missing on {names}: etcd has lost quorum and cannot recover "
         "automatically",
-        fix=f"{fix}: docs/reference/disaster-recovery.md",
+        fix=f"{fix}: `meshd manual disaster-recovery`",
         nodes=tuple(one.node for one in lacking),
     )
 
@@ -301,7 +301,7 @@ def _broken_servers(directory: Directory, servers: Collection[NodeId]) -> Iterat
             elif 2 * ready <= len(servers):
                 fix = (
                     "fix that error, and do not remove a server: too few are healthy. If most of "
-                    "their databases are damaged, see docs/reference/disaster-recovery.md"
+                    "their databases are damaged, see `meshd manual disaster-recovery`"
                 )
             why = describe_wait(known.k3s.waiting_for or "no reason was reported")
             if known.k3s.lost_database and len(servers) > 1:

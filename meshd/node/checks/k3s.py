@@ -95,6 +95,6 @@ def _etcd_alarms(servers: Collection[Known]) -> Iterator[Finding]:
         text=f"etcd's database is full: it has reached its quota at {size / 2**20:.0f} MiB",
         fix=f"put --etcd-arg=quota-backend-bytes={quota} into k3s.args on all servers, in place of "
         "a smaller one, and restart meshd on all. Then restart k3s on each, with `meshd down "
-        "--k3s` and `meshd up`: k3s clears the alarm when it starts. docs/how-to/troubleshoot.md",
+        "--k3s` and `meshd up`: k3s clears the alarm when it starts. `meshd manual troubleshoot`",
         observed=observed,
     )

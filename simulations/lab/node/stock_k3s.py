@@ -8,7 +8,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from simulations.lab.base import images
-from simulations.lab.base.paths import LabPaths, NodePaths
+from simulations.lab.base.paths import LabPaths
 from simulations.lab.node.pods import IMAGES, Runtime
 
 RESOLVER = Path("/etc/resolv.conf")
@@ -57,9 +57,8 @@ def prepare(paths: LabPaths, runtime: Runtime, k3s: Path) -> None:
     paths.resolver.chmod(0o644)
 
 
-def provision(node: NodePaths, runtime: Runtime) -> None:
-    """Install the containerd template on a node's disk, and link any missing image archives."""
-    agent = node.k3s_dir / "agent"
+def provision_agent(agent: Path, runtime: Runtime) -> None:
+    """Install the containerd template in k3s' `agent`, and link any missing image archives."""
     containerd, directory = agent / "etc" / "containerd", agent / IMAGES.name
     containerd.mkdir(parents=True, exist_ok=True)
     restrict = str(runtime.keeps_oom_scores).lower()

@@ -7,14 +7,23 @@ from collections.abc import Sequence
 
 import click
 
-from meshd.cli.examples import first_example
+from meshd.cli.help.examples import first_example
 from meshd.errors import MeshdError, NotPermitted, UsageError
 
 _WORD = re.compile(r"'([^']*)'")
 
 _DESTRUCTIVE = {
     *("down", "exclude", "forget", "kill", "remove", "reset", "set", "wipe"),
-    *("pause", "poweroff", "reboot", "upgrade", "--all", "--allow-removed-apis"),
+    *(
+        "pause",
+        "poweroff",
+        "reboot",
+        "restore",
+        "upgrade",
+        "--restore",
+        "--all",
+        "--allow-removed-apis",
+    ),
     *("--all-but", "--cluster-id", "--confirm-dead", "--dead", "--disks-kept", "--erase"),
     *("--force", "--from-snapshot", "--k3s", "--readdress", "--roll-back", "--yes"),
 }
@@ -24,11 +33,17 @@ _EQUIVALENTS = {
     ("start", "enable"): "run `meshd up` to start meshd now and at every boot",
     ("stop", "disable"): "run `meshd down` to stop meshd; k3s keeps running",
     ("restart", "reload"): "run `{restart}`; k3s keeps running",
-    ("log", "logs"): "see {log} for the log, and `meshd events` for the history",
-    ("init", "install", "join"): "run `meshd up --config meshd.yaml`",
-    ("delete", "leave", "remove", "uninstall"): "see docs/how-to/replace-a-machine.md",
-    ("restore",): "see docs/how-to/back-up.md",
-    ("update", "drain", "cordon"): "see docs/how-to/upgrade.md",
+    ("log",): "run `meshd logs` for the log, and `meshd events` for the history",
+    ("get", "describe", "list", "ls"): "`meshd node list` lists the machines. For Kubernetes "
+    "objects, run `meshd kubeconfig --merge`, and then use kubectl",
+    (
+        "apply",
+        "create",
+    ): "`meshd deploy HOST` applies meshd.yaml; kubectl applies Kubernetes objects",
+    ("docs", "help", "man"): "see `meshd --help` and `meshd manual`",
+    ("init", "install", "join"): "run `meshd deploy HOST`, or see `meshd manual install`",
+    ("delete", "leave", "remove", "uninstall"): "see `meshd manual replace-a-machine`",
+    ("update", "drain", "cordon"): "see `meshd manual upgrade`",
 }
 """Subcommands that users know from other tools, with a hint on meshd's equivalent."""
 
@@ -46,9 +61,10 @@ def usage_error(
     message = " ".join((error.message if unknown else error.format_message()).split()).rstrip(".")
     if message.endswith("is not readable"):
         return NotPermitted("MESH-7063", f"permission denied: {message}")
-    what = message[:1].lower() + message[1:] + _suggestion(error, unknown)
+    near = _suggestion(error, unknown)
+    what = message[:1].lower() + message[1:] + near
     if path == name and (elsewhere := _equivalent(error)):
-        return UsageError("MESH-7010", what, fix=elsewhere)
+        return UsageError("MESH-7010", what.removesuffix(near), fix=elsewhere)
     example = None if unknown else first_example(path)
     sample = "" if example is None else f"for example, run `{example}`; "
     return UsageError("MESH-7010", what, fix=f"{sample}see `{path} --help`")
@@ -86,7 +102,7 @@ def _equivalent(error: click.UsageError) -> str | None:
         return None
     from meshd.cli import init_system
 
-    return hint.format(restart=init_system.restart_command(), log=init_system.log_location())
+    return hint.format(restart=init_system.restart_command())
 
 
 def _path(root: click.Command, name: str, argv: Sequence[str]) -> str:

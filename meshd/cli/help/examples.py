@@ -12,7 +12,7 @@ import click
 
 _EXAMPLES = {
     "meshd": """
-        meshd config init meshd.yaml    # a cloud-config with a new token, for all machines
+        meshd deploy root@n1 root@n2 root@n3 --vip 10.0.0.50    # create a cluster
         meshd status                    # the cluster's state, and any problems
         meshd explain role              # why this machine is a server or a worker
     """,
@@ -30,6 +30,11 @@ _EXAMPLES = {
         meshd admin-key show admin.key
         meshd admin-key show - < admin.key
         meshd admin-key show admin.key > admin.pub
+    """,
+    "meshd backup": """
+        meshd backup
+        meshd backup backup.zip --via root@n1    # onto your own computer
+        meshd backup - > backup.zip              # or into a program that encrypts it
     """,
     "meshd bootstrap": """
         meshd bootstrap status                                  # the votes, and what is missing
@@ -80,6 +85,11 @@ _EXAMPLES = {
         meshd config show                           # what the daemon reads on this machine
         meshd config show meshd.yaml
         meshd config show meshd.yaml --origin       # with the line of every value
+    """,
+    "meshd config user-data": """
+        meshd config user-data meshd.yaml
+        meshd config user-data meshd.yaml > user-data
+        meshd config user-data - < meshd.yaml
     """,
     "meshd config validate": """
         meshd config validate                       # what the daemon reads on this machine
@@ -176,6 +186,11 @@ _EXAMPLES = {
         meshd demo wipe n1
         meshd demo start n1                         # a new machine, with the same file
     """,
+    "meshd deploy": """
+        meshd deploy root@n1 root@n2 root@n3 --vip 10.0.0.50
+        meshd deploy n1 n2 n3 n4 --dry-run            # after you have edited meshd.yaml
+        meshd deploy n1 n2 n3 --restore backup.zip    # after all disks were lost
+    """,
     "meshd doctor": """
         meshd doctor
         meshd doctor --config meshd.yaml    # with a file that is not installed yet
@@ -246,16 +261,6 @@ _EXAMPLES = {
         meshd status                                # the state of k3s
         meshd explain join                          # what it waits for
     """,
-    "meshd poweroff": """
-        meshd poweroff --all --dry-run
-        meshd poweroff --all
-        meshd poweroff --all --yes                  # in the script of a UPS
-    """,
-    "meshd pre-shutdown": """
-        meshd pre-shutdown                          # runs automatically before a shutdown
-        meshd status                                # the state of k3s
-        meshd explain vip                           # which server has the VIP now
-    """,
     "meshd kairos-provider": """
         meshd kairos-provider agent.bootstrap       # what Kairos' agent runs, with JSON on stdin
         meshd kairos-provider agent.install         # passed on to Kairos' own provider
@@ -280,6 +285,16 @@ _EXAMPLES = {
         meshd ledger list
         meshd ledger list --author n2
         meshd ledger list --key genesis/ -o wide
+    """,
+    "meshd logs": """
+        meshd logs
+        meshd logs --k3s --tail 50
+        meshd logs -f --via root@n1
+    """,
+    "meshd manual": """
+        meshd manual            # list the pages
+        meshd manual upgrade
+        meshd manual reference/fleet
     """,
     "meshd node": """
         meshd node list                             # all machines, and the effect of losing each
@@ -316,6 +331,16 @@ _EXAMPLES = {
         meshd plan --lose n1 --lose n2              # exit code 0 if the cluster would still work
         meshd plan --control-plane 5 --add 2        # with five servers, and two more machines
     """,
+    "meshd poweroff": """
+        meshd poweroff --all --dry-run
+        meshd poweroff --all
+        meshd poweroff --all --yes                  # in the script of a UPS
+    """,
+    "meshd pre-shutdown": """
+        meshd pre-shutdown                          # runs automatically before a shutdown
+        meshd status                                # the state of k3s
+        meshd explain vip                           # which server has the VIP now
+    """,
     "meshd reboot": """
         meshd reboot n2
         meshd reboot --all                          # for a new kernel
@@ -325,6 +350,11 @@ _EXAMPLES = {
         meshd reset                                 # k3s' data is moved aside
         meshd reset --erase                         # nothing is kept
         meshd up                                    # brings the machine back
+    """,
+    "meshd restore": """
+        meshd restore backup.zip --dry-run    # verify the file
+        meshd restore backup.zip
+        meshd restore backup.zip --k3s-from /media/usb
     """,
     "meshd roles": """
         meshd roles set --control-plane 3
@@ -340,11 +370,6 @@ _EXAMPLES = {
         meshd status
         meshd status --watch                        # updates on every change
         meshd status -o json                        # for scripts; exit code 0 if healthy
-    """,
-    "meshd ui": """
-        meshd ui                        # prints a link that works once, and opens the browser
-        meshd ui --via root@n1          # from a computer outside the cluster
-        meshd ui --save saved.html      # one file, which opens offline
     """,
     "meshd support": """
         meshd support
@@ -366,6 +391,11 @@ _EXAMPLES = {
         meshd token join --config meshd.yaml --expires 7d
         meshd token join --machines 5 --expires friday    # on a server
     """,
+    "meshd token new": """
+        meshd token new
+        meshd token new --control-plane 3 --nodes 7
+        meshd token new --expires 7d --qr
+    """,
     "meshd token rotate": """
         meshd token rotate --dry-run                # which machines stay
         meshd token rotate                          # prints the new token
@@ -376,10 +406,10 @@ _EXAMPLES = {
         meshd token show --qr
         meshd token show > token.txt                # protect it like a root password
     """,
-    "meshd token new": """
-        meshd token new
-        meshd token new --control-plane 3 --nodes 7
-        meshd token new --expires 7d --qr
+    "meshd ui": """
+        meshd ui                        # prints a link that works once, and opens the browser
+        meshd ui --via root@n1          # from a computer outside the cluster
+        meshd ui --save saved.html      # one file, which opens offline
     """,
     "meshd up": """
         meshd up --config meshd.yaml                # the same file on every machine
