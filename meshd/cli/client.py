@@ -28,7 +28,7 @@ TIMEOUT_S = 10.0
 SOCKETS = ("meshd.sock", "ro.sock")
 RUN_DIR = Path("/run/meshd")
 MACHINE_TRACES = (
-    *("/etc/meshd/config.d/*", "/run/meshd", "/var/lib/meshd"),
+    *("/etc/meshd/config.d/*", "/run/meshd/*", "/var/lib/meshd/*"),
     "/etc/kairos-release",
 )
 LAB_DIR = Path("/var/lib/meshd-lab")

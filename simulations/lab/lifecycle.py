@@ -306,7 +306,7 @@ class Lab:
         disks, runtime = _disks(self.record), self.record.runtime
         read_only: tuple[tuple[str, str], ...] = ()
         if runtime is not None and runtime.stock:
-            stock.provision(node, runtime)
+            stock.provision_agent(node.k3s_dir / "agent", runtime)
             read_only = stock.read_only_mounts(self.paths)
         elif runtime is not None:
             pods.provision(node, runtime)

@@ -103,6 +103,12 @@ class EmulatedMachine:
         text = self.console.read_text(encoding="utf-8", errors="replace")
         return text.rpartition(_SWITCHED_ON)[2]
 
+    def insert_seed(self, user_data: str) -> None:
+        """Give the VM a second disk, from which cloud-init's NoCloud source reads."""
+        (seed := self.directory / "seed").mkdir()
+        (seed / "meta-data").write_text(f"instance-id: {self.name}\n", encoding="utf-8")
+        (seed / "user-data").write_text(user_data, encoding="utf-8")
+
     def start(self) -> None:
         """Power the VM on."""
         if self.is_running():
@@ -112,6 +118,9 @@ class EmulatedMachine:
         with self.console.open("a", encoding="utf-8") as console:
             console.write(f"\n{_SWITCHED_ON}\n")
         disk = self._serve_disk() if self.hardware.forgets else self._shared_disk()
+        if (seed := self.directory / "seed").exists():
+            drive = f"if=none,id=seed,driver=vvfat,dir={seed},label=cidata,readonly=on"
+            disk = (*disk, "-drive", drive, "-device", "virtio-blk-pci,drive=seed")
         machine = ("qemu-system-x86_64", *self._board(), *disk, *self._ports())
         command = self._lan.clock.slowed(machine)
         processes.start(self._lan.namespace, command, self._qemu)

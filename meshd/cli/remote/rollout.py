@@ -53,7 +53,8 @@ class Rollout:
             if upgrades or _was_ready(one.host):  # A broken cluster may need the setting on all.
                 await self._wait(one.host, "ready")
         await run_all(partial(self._start, one) for one in members if one not in servers)
-        await run_all(partial(self._wait, one.host, "applied") for one in members)
+        for one in members:  # The first waits for all, so each line of progress appears once.
+            await self._wait(one.host, "applied")
 
     async def _join(self, change: Change) -> None:
         if not change.host.has_state:

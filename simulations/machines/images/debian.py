@@ -17,6 +17,7 @@ _SUITE = "bookworm"
 _PACKAGES = (
     *("systemd-sysv", "systemd-timesyncd", "dbus", "udev", "kmod", "e2fsprogs", "procps"),
     *("iproute2", "iputils-ping", "nftables", "curl", "ca-certificates", "qemu-guest-agent"),
+    "cloud-init",  # Disabled, unless a recipe asks for it.
     "busybox-static",  # For the initrd.
     *("etcd-server", "python3-yaml", "python3-h11", "python3-cryptography"),  # For the fake k3s.
     *("runc", "containerd", "containernetworking-plugins", "iptables", "ipset", "conntrack"),
@@ -40,6 +41,7 @@ _MASKED = (
 """Masked systemd units: each takes seconds under emulation, or duplicates what k3s starts."""
 
 _FILES = {
+    "etc/cloud/cloud-init.disabled": "",
     "etc/hostname": "box\n",
     "etc/hosts": "127.0.0.1 localhost\n::1 localhost\n",
     "etc/resolv.conf": "",

@@ -23,12 +23,14 @@ class Recipe:
         files: file contents by path; a file that starts with `#!` is made executable.
         secrets: file contents by path, readable only by root.
         packages: .deb files, installed last with `dpkg --install`.
+        without: files of the base system that are removed.
     """
 
     copies: Mapping[str, Path] = field(default_factory=dict)
     files: Mapping[str, str] = field(default_factory=dict)
     secrets: Mapping[str, str] = field(default_factory=dict)
     packages: Sequence[Path] = ()
+    without: Sequence[str] = ()
 
 
 def make_image(system: Path, recipe: Recipe, directory: Path) -> None:
@@ -53,6 +55,8 @@ def make_image(system: Path, recipe: Recipe, directory: Path) -> None:
 
 
 def _apply_recipe(root: Path, recipe: Recipe) -> None:
+    for path in recipe.without:
+        (root / path).unlink()
     for path, source in recipe.copies.items():
         target = root / path
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -21,6 +21,15 @@ _DHCP_BY_MAC = {
 }
 """By default systemd-networkd uses the machine-id for DHCP, so all clones would get one address."""
 
+_NO_CLOUD = {
+    # No other source, so that it asks no metadata service. The image has its own network, and no
+    # partition table or locales.
+    "etc/cloud/cloud.cfg.d/99-image.cfg": (
+        "datasource_list: [NoCloud]\nnetwork: {config: disabled}\nlocale: false\n"
+        "growpart: {mode: 'off'}\nresize_rootfs: false\napt: {preserve_sources_list: true}\n"
+    )
+}
+
 _FAKE_K3S = """#!/bin/sh
 # Not k3s: a stand-in.
 cd /opt/standin
@@ -30,7 +39,13 @@ _PLUGINS = "/usr/lib/cni"
 
 
 def recipe(
-    package: Path, *, servers: int, k3s: Path | None = None, dhcp_by_mac: bool = True
+    package: Path,
+    *,
+    servers: int,
+    k3s: Path | None = None,
+    dhcp_by_mac: bool = True,
+    cloud_init: bool = False,
+    repository: Path | None = None,
 ) -> Recipe:
     """Return the image recipe for VMs that form one cluster unattended.
 
@@ -39,6 +54,8 @@ def recipe(
         servers: the number of VMs, all of which are servers.
         k3s: a real k3s binary; None for the fake k3s.
         dhcp_by_mac: use the MAC address as the DHCP client identifier.
+        cloud_init: enable cloud-init, and leave the cloud-config to it.
+        repository: an apt repository for /srv/dist, in place of the installed package.
     """
     kind: cloudconfig.Kind = "stand-in" if k3s is None else "whole"
     config = cloudconfig.generate(nodes=servers, control_plane=servers, k3s=kind, vip=VIP)
@@ -49,6 +66,13 @@ def recipe(
         images = pods.image_dir(k3s, None)
         copies = {"usr/local/bin/k3s": k3s, str(pods.IMAGES)[1:]: images}
         files = _pod_files(images)
+    if cloud_init:
+        return Recipe(
+            copies=copies | ({"srv/dist": repository} if repository else {}),
+            files=files | _CLONED | _NO_CLOUD,
+            packages=() if repository else (package,),
+            without=("etc/cloud/cloud-init.disabled", "etc/apt/sources.list"),
+        )
     return Recipe(
         copies=copies,
         files=files | _CLONED | (_DHCP_BY_MAC if dhcp_by_mac else {}),
