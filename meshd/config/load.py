@@ -278,7 +278,7 @@ def _token(checked: CheckedConfig, content: Table) -> Token:
                 text=f"no network token: {path} is {'not set' if empty is None else 'empty'}",
                 fix="put the other machines' token there; for a new cluster, `meshd config init "
                 "meshd.yaml` writes a file with a new token, for every machine. If you have a "
-                "file already, give it to `meshd up` or `meshd doctor` with --config",
+                "file already, name it with --config",
             )
         )
     try:

@@ -22,7 +22,8 @@ PUBLISH = """set -e
 gpg --batch --quiet --passphrase '' --quick-generate-key test ed25519
 trap 'gpgconf --kill all' EXIT
 touch SHA256SUMS
-"$0" -c 'import pathlib, debian.repository as r; r.write_repository(pathlib.Path(), 1700000000, "test")'
+"$0" -c 'import pathlib, debian.repository as r
+r.write_repository(pathlib.Path(), 1700000000, "test")'
 """
 
 

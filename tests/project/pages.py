@@ -18,6 +18,9 @@ COPIED_FROM = [
 """The pages that users copy from, in reading order."""
 
 OTHER_PROGRAMS = {
+    "ansible-playbook": "tests/services/remote/test_recipes.py types it",
+    "butane": "tests/services/remote/test_recipes.py types it",
+    "uv": "tests/services/remote/test_recipes.py types it",
     "apt-get": "tests/services installs the package",
     "aptly": "needs a signing key, and two packages",
     "chroot": "simulations/machines makes such images",
@@ -42,6 +45,10 @@ OTHER_PROGRAMS = {
 """Commands other than meshd in the docs, each with the reason why the lab does not run it."""
 
 NOT_TYPED = {
+    "deploy": "needs SSH: tests/services/remote/test_deploy.py types it",
+    "status --via": "needs SSH: tests/services/test_tutorial.py types it",
+    "backup": "needs SSH: tests/services/remote/test_restore.py types it",
+    "restore": "needs a backup: tests/services/remote/test_restore.py runs it",
     "fleet serve": "runs until interrupted: tests/lab/usage/test_fleet.py types it",
     "fleet init": "needs an inventory: tests/fleet/test_init.py types it",
     "fleet notify": "needs a receiver: tests/fleet/alerts/test_notifier.py types it",

@@ -256,7 +256,7 @@ COPIED = [(block, words) for block in SHELL for pipe in block.pipes() for words 
 
 
 def test_each_page_that_users_copy_from_is_read() -> None:
-    assert {page.name for page in (DOCS / "tutorials").iterdir()} < {
+    assert {page.name for page in (DOCS / "tutorials").glob("*.md")} < {
         one.name for one in COPIED_FROM
     }
     assert {block.language for block in BLOCKS} <= {"dockerfile", "sh", "yaml"}

@@ -181,8 +181,10 @@ def _restoring_host(hosts: Sequence[Host], backup: BackupManifest) -> Host | Non
     """Choose and print the host that gets the backup; None if the cluster exists."""
     first = min(hosts, key=lambda one: (not one.is_restoring, one.hostname != backup.server))
     if not first.is_restoring and (member := next((one for one in hosts if one.root), None)):
-        if not any(one.is_unfinished for one in hosts):
+        was_reset = member.status and member.status["genesis"].get("epoch")
+        if not (was_reset and member.is_unfinished):
             raise MeshdError("MESH-7134", f"{member.name} still has the cluster's state")
+        hint(f"{member.name} has a cluster, so no backup is restored: finishing the last run")
         return None
     click.echo(backup.describe(first.name))
     return first

@@ -30,7 +30,7 @@ def program(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
 @pytest.mark.parametrize(
     ("words", "remote"),
     [
-        (["status", "--via", "n1", "-ojson", "-w"], ["status", "--output=json", "--watch"]),
+        (["status", "--via", "n1", "-ojson", "-w"], ["status", "--output=json", "-w"]),
         (["--via", "n1", "node", "remove", "--", HOSTILE], ["node", "remove", "--", HOSTILE]),
         (["--via=n1", "plan", "--lose", "a", "--lose=-b"], ["plan", "--lose=a", "--lose=-b"]),
     ],

@@ -49,7 +49,9 @@ def test_the_playbook_forms_a_cluster_and_then_changes_nothing(package: Path) ->
         assert site.type(recipe("Ansible")["sh"]).count("changed=0") == 3
 
 
-@pytest.mark.skipif(shutil.which("butane") is None, reason="Debian has butane since version 13")
+@pytest.mark.skipif(
+    shutil.which("butane") is None, reason="butane is not installed; Debian lacks it"
+)
 def test_the_files_that_butane_describes_form_a_cluster(package: Path, tmp_path: Path) -> None:
     extension = package.with_suffix(".sysext.raw")
     text = recipe("Butane")["yaml"].replace("NAME", extension.name)

@@ -22,7 +22,7 @@ HELLO = f"curl --silent --fail --max-time 2 http://{VIP}/ | grep hello-"
 KUBECTL = "kubectl --kubeconfig /root/old-kubeconfig"
 
 
-def lose_all_and_restore(site: Site, old: list[Machine], new: str) -> None:
+def lose_all_and_restore(site: Site, old: list[Machine], new: str, *, wiped=False) -> None:
     before = site.status()
     restore = f"meshd deploy {new} --restore backup.zip"
     site.type("meshd backup backup.zip --via operator2@n1 && rm meshd.yaml")
@@ -33,6 +33,13 @@ def lose_all_and_restore(site: Site, old: list[Machine], new: str) -> None:
     for one in old:
         one.cut_power()
         subprocess.run(["ip", "-netns", one.network, "link", "set", "lan", "down"], check=True)
+    for number, one in enumerate(site.hosts[len(old) :] * wiped, 1):
+        # The empty machines become the old ones: their names, hardware and addresses.
+        hardware = "/etc/systemd/system/meshd.service.d/hardware.conf"
+        one.check_output(f"hostname m{number}; sed -i s/=m.$/=m{number}/ {hardware}")
+        one.check_output(f"ip -4 address flush lan; ip address add 10.88.0.1{number}/24 dev lan")
+        one.check_output("ip route add default via 10.88.0.1; systemctl daemon-reload")
+        site.type(f"sed -i s/0.1{number + len(old)}/0.1{number}/ .ssh/config; ip neigh flush all")
     site.type(restore)
     after = site.status(new.split(maxsplit=1)[0])
     assert (after["genesis"]["root"], after["genesis"]["epoch"]) == (before["genesis"]["root"], 1)
@@ -79,7 +86,7 @@ def test_a_real_k3s_has_the_same_objects_and_serves_the_application(package: Pat
         site.type(f"{KUBECTL} -n kube-system rollout status deployment/coredns")
         site.laptop.wait_for(HELLO)
         before = objects()
-        lose_all_and_restore(site, site.hosts[:3], "n4 n5 n6 --timeout 20m")
+        lose_all_and_restore(site, site.hosts[:3], "n4 n5 n6 --timeout 20m", wiped=True)
         site.laptop.wait_for(HELLO)
         assert objects() == before
         wait_for_three_servers(site)
