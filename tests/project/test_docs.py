@@ -280,7 +280,11 @@ def test_commands_that_users_copy_are_valid(
         assert reached
 
 
-@pytest.mark.parametrize("block", [one for one in BLOCKS if one.language == "yaml"], ids=str)
+# The files of provisioning.md are for other programs: test_recipes.py and test_cloud_init.py.
+CONFIGS = [one for one in BLOCKS if one.language == "yaml" and one.page.stem != "provisioning"]
+
+
+@pytest.mark.parametrize("block", CONFIGS, ids=str)
 def test_files_that_users_copy_are_valid(
     block: Block, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -34,7 +34,7 @@ nodes_option = click.option(
     "--nodes",
     type=int,
     metavar="N",
-    help="Maximum number of voting machines that will ever get this token. Do not count "
+    help="Maximum number of voting machines until the cluster has formed. Do not count "
     "those with p2p.role: worker.  "
     "[default: 2 x servers - 1; required for 1 server]",
 )

@@ -94,7 +94,9 @@ class Site:
         return done.stdout
 
     def status(self, host: str = "n1") -> dict[str, Any]:
-        return json.loads(self.laptop.run(f"meshd status -o json --via {host}").stdout)
+        done = self.laptop.run(f"meshd status -o json --via {host}")
+        assert done.stdout, done.stderr + self.hosts[int(host[1:]) - 1].log()
+        return json.loads(done.stdout)
 
     def edit(self, old: str, new: str) -> None:
         """Edit meshd.yaml on the laptop."""
