@@ -64,6 +64,7 @@ sim: setup
 	@.venv/bin/python -m tests.model.report
 	@.venv/bin/python -m simulations.failover --seeds $(SEEDS)
 	@.venv/bin/python -m simulations.maintenance --seeds $(SEEDS)
+	@.venv/bin/python -m simulations.adoption --seeds $(SEEDS)
 
 # For a part of it: make bench BENCH="--nodes 30 --part idle"
 BENCH ?=

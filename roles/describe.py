@@ -55,7 +55,7 @@ def describe(current: Generation) -> GenesisState:
     halt = _halt_reason(current)
     newest = next((memory.decided[s] for s in reversed(SLOTS) if s in memory.decided), None)
     formed = memory.formed and current.plan is not None
-    uid = done.value.kube_system_uid if done and isinstance(done.value, Done) else None
+    evidence = done.value if formed and done and isinstance(done.value, Done) else None
     before = sorted(g for g in current.log.journal.memories if g < memory.generation)
     return GenesisState(
         phase=_phase(current, formed=formed, halt=halt),
@@ -68,7 +68,8 @@ def describe(current: Generation) -> GenesisState:
         stop=lease.stop if lease is not None else False,
         wait=None if formed else Wait(halt.text, fails=True) if halt else _wait(current),
         signatures=len(newest.signers) if newest is not None else 0,
-        kube_system_uid=uid if formed else None,
+        kube_system_uid=evidence.kube_system_uid if evidence else None,
+        first_voters=evidence.voters if evidence else (),
         root=current.log.root,
         slots=tuple(_slot_state(current, memory, slot) for slot in SLOTS),
         voters=current.voter.electorate.voters,

@@ -46,6 +46,7 @@ class K3sReading:
         exits: how often this cluster's k3s exited by itself since boot.
         stopped: ids of the clusters whose k3s is down here and will not be started.
         waits_for: what k3s reports waiting for during start-up; "" if nothing.
+        is_adopted: the cluster ran before its plan, so DONE also names voters without a seat.
     """
 
     cluster_id: str = ""
@@ -55,6 +56,7 @@ class K3sReading:
     exits: int = 0
     stopped: tuple[str, ...] = ()
     waits_for: str = ""
+    is_adopted: bool = False
 
 
 class Evidence:
@@ -117,7 +119,8 @@ class Evidence:
             return
         if self.done is None:
             self.due = Instant(now + place * DONE_TURN_S)
-        self.done = Done(plan.initialiser, uid, tuple(sorted(self.joined)))
+        named = voters if self.reading.is_adopted else self.joined
+        self.done = Done(plan.initialiser, uid, tuple(sorted(named)))
 
     def _note_steps(self, reading: K3sReading, now: Instant) -> None:
         """Record when the cluster last made progress.

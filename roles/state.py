@@ -177,6 +177,7 @@ class GenesisState(_DeprecatedFields, frozen=True, kw_only=True):
     wait: Wait | None = _NOT_GIVEN  # None once formed.
     signatures: int = -1  # How many voters signed the newest decision.
     kube_system_uid: str | None  # DONE's evidence, once formed.
+    first_voters: tuple[str, ...] = ()  # The Node names of etcd's voters, according to DONE.
     root: bytes = b""  # Identifies the cluster once formed; also used in tokens.
     slots: tuple[SlotState, ...]
     voters: tuple[NodeId, ...] = ()  # The counted voters, connected or not; sorted.

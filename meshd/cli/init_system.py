@@ -121,6 +121,11 @@ def stop() -> None:
     _run_all(_init_system().stop)
 
 
+def stop_daemon() -> None:
+    """Stop meshd, but leave it enabled for the next boot."""
+    _run_all((_init_system().start[-1].format("stop"),))
+
+
 def stop_supervisor() -> None:
     """Stop the k3s supervisor service; k3s itself keeps running."""
     _run_all(_init_system().stop_supervisor)

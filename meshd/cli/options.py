@@ -85,3 +85,11 @@ def confirm(what: str, *, yes: bool) -> None:
         return
     click.echo("nothing was done", err=True)
     click.get_current_context().exit(1)
+
+
+def confirm_conversion(*, yes: bool) -> None:
+    """Ask before SQLite becomes etcd. A script must agree, too: it may not know the database."""
+    what = "this copies the database from SQLite into etcd, which k3s cannot undo"
+    if not (yes or at_terminal()):
+        raise MeshdError("MESH-5044", what, fix="to go ahead, add --yes; nothing was changed")
+    confirm(f"T{what[1:]}. The API is down meanwhile; pods keep running.", yes=yes)

@@ -32,6 +32,7 @@ def render_config(
     report_to: str | None = None,
     k3s_version: str | None = None,
     signer: str | None = None,
+    failover: bool = True,
 ) -> str:
     """Return the text of a new cloud-config.
 
@@ -47,6 +48,7 @@ def render_config(
         report_to: the URL that `meshd fleet serve` prints.
         k3s_version: the k3s that machines fetch if they have none.
         signer: the public key that signs bundles.
+        failover: False turns the failover of pods off.
 
     Raises:
         ConfigError: the token is invalid.
@@ -72,6 +74,10 @@ def render_config(
         own.append(f"    k3s_version: {k3s_version}  # Fetched if no k3s is installed.")
     if signer is not None:
         own.append(f"    signers: [{signer}]")
+    if not failover:
+        own.append(
+            "    failover_after: off  # Without this line, pods leave a dead machine in 10 s."
+        )
     own = ["  meshd:", *own] if own else []
     content = _content(text, size, vip, own + _vpn_lines(vip, overlay=overlay))
     wrong = validate_sources(read_text(content, Path("the new file"))).errors

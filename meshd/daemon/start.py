@@ -46,7 +46,7 @@ from meshd.daemon.tasks.readdress import readdress_on_move
 from meshd.daemon.tasks.time_sync import watch_own_clock
 from meshd.domain.events import Event
 from meshd.domain.records import Facts
-from meshd.errors import MeshdError, rejoin_fix
+from meshd.errors import MeshdError, error_text, rejoin_fix
 from meshd.health.machine import MachineChecks
 from meshd.health.network.flannel import FlannelAddressCheck
 from meshd.health.network.forwarding import ForwardingCheck
@@ -63,6 +63,7 @@ from meshd.host.machine import read_hostname
 from meshd.host.state_dir import locked_state_dir
 from meshd.k3s.apply.leave import remove_leave_record
 from meshd.k3s.controller import K3sCluster
+from meshd.k3s.datadir.adoption import read_adoption
 from meshd.k3s.datadir.credentials import SecretStore
 from meshd.k3s.datadir.markers import in_formed_cluster
 from meshd.k3s.datadir.paths import K3sPaths
@@ -113,6 +114,8 @@ def run_daemon(*, config: Sequence[Path], state_dir: Path, run_dir: Path) -> int
     keep_memory_private()
     counters = Counters(started_at=read_moment().at)
     try:
+        if _finish_release(state_dir):
+            return 0
         formed = in_formed_cluster(state_dir)
         settings = load_settings(config or None, os.environ, formed=formed)
         log, daemon_log = open_log(settings.log_level, os.environ, clock=read_instant)
@@ -132,6 +135,23 @@ def run_daemon(*, config: Sequence[Path], state_dir: Path, run_dir: Path) -> int
             raise
         return max(_print_error(error) for error in _leaves(found))
     return 0
+
+
+def _finish_release(state_dir: Path) -> bool:
+    """Finish a `meshd release` that a power cut interrupted; return whether there was one."""
+    if not os.access(state_dir, os.X_OK):
+        return False
+    if (record := read_adoption(state_dir)) is None or record.stage != "releasing":
+        return False
+    from meshd.k3s.apply.adoption import switch, units  # noqa: PLC0415  # Rarely used.
+
+    try:
+        with locked_state_dir(state_dir):
+            switch.finish_release(state_dir, K3sPaths())
+        units.systemctl("stop", "--no-block", "meshd.service")
+    except OSError as error:
+        raise MeshdError("MESH-7065", f"a system call failed: {error_text(error)}") from error
+    return True
 
 
 def _leaves(group: ExceptionGroup[MeshdError]) -> Iterator[MeshdError]:
@@ -272,6 +292,7 @@ class _Daemon:
             may_vote=opened.may_vote,
             node_name=lambda: self.cluster.node_name(self.ref.plan()),
             overlay=self.overlay,
+            stands_by=self.cluster.stands_by,
             applied=AppliedSettings(state_dir).read,
         )
 

@@ -399,6 +399,8 @@ class DesiredState:
     settings: str = ""  # Digest of the servers' shared k3s settings; "" while they differ.
     allowed_nodes: AllowedNodes | None = None  # None: the token was never rotated.
     applied: tuple[tuple[str, str], ...] | None = None  # `Facts.applied` of the first in `join`.
+    awaits_turn: bool = False  # Another server is being adopted, so this one is not yet.
+    has_unadopted: bool = False  # etcd may have members that meshd does not run.
     static_vip: tuple[tuple[str, str], ...] = ()  # (Node, interface) that differ from the plan's.
 
     @property

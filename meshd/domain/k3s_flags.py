@@ -224,7 +224,12 @@ def disabled_components(args: Sequence[str]) -> list[str]:
 
 def is_reserved(flag: str) -> bool:
     """Return whether only meshd may set this flag, given long or short and without dashes."""
-    return _SHORT.get(flag, flag) in RESERVED
+    return long_flag(flag) in RESERVED
+
+
+def long_flag(flag: str) -> str:
+    """Return the long name of a flag that is given without dashes."""
+    return _SHORT.get(flag, flag)
 
 
 def reserved_conflict(

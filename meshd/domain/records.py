@@ -135,6 +135,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     disk_gib: int = 0  # Size of the disk with k3s' files; 0 if unknown.
     disk_used_percent: int = 0  # Approximate usage of that disk.
     build: Text | msgspec.UnsetType = msgspec.UNSET  # Distinguishes builds of one version.
+    standby: bool | msgspec.UnsetType = msgspec.UNSET  # Its k3s runs, and waits to be adopted.
     applied: _Settings | None = None  # Its k3s server's changeable settings; older versions: None.
 
     @property
@@ -447,6 +448,7 @@ class NextStepRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         then: the action that follows the timeout.
         removed: unreachable machines that were deliberately removed from the cluster.
         barred: workers that were excluded from becoming servers on request.
+        unadopted: the Nodes of an adopted cluster on which meshd does not run k3s.
     """
 
     turn: Annotated[int, msgspec.Meta(ge=0, le=TERM_MAX)]
@@ -457,6 +459,7 @@ class NextStepRecord(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     then: Text = ""
     removed: Annotated[tuple[Peer, ...], msgspec.Meta(max_length=REMOVED_MAX)] = ()
     barred: Annotated[tuple[Peer, ...], msgspec.Meta(max_length=REMOVED_MAX)] = ()
+    unadopted: Annotated[tuple[NodeName, ...], msgspec.Meta(max_length=REMOVED_MAX)] = ()
 
     def differs_from(self, old: NextStepRecord | None) -> bool:
         """Return whether this differs from `old`, ignoring a deadline shift of a few seconds."""

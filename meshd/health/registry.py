@@ -31,8 +31,9 @@ from meshd.host.files import time_write
 from meshd.host.net.interfaces import is_on_lan, read_interfaces
 from meshd.host.net.tcp_probe import probe_tcp
 from meshd.host.net.vxlan_probe import probe_all
+from meshd.k3s.datadir.adoption import read_adopted_node
 from meshd.k3s.datadir.paths import AGENT_PORT, K3sPaths
-from meshd.k3s.install.foreign_cluster import refuse_foreign
+from meshd.k3s.install.foreign_cluster import has_foreign_cluster, refuse_foreign
 from meshd.k3s.install.preflight import nearest_existing, run_preflight
 from meshd.mesh.transport.sockets import check_ports_free
 from meshd.mesh.wan.dht import DHT_UNREACHABLE, bootstrap_nodes, is_answering
@@ -177,6 +178,8 @@ def _check_token(on: CheckContext) -> None:
 
 
 def _check_foreign_k3s(on: CheckContext) -> None:
+    if has_foreign_cluster(on.paths) and read_adopted_node(on.state_dir)[1]:
+        return  # It waits for its adoption.
     refuse_foreign(on.paths, datetime.now(UTC))
 
 

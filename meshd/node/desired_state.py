@@ -20,6 +20,7 @@ from meshd.domain.k3s_flags import Pairs, shared_part
 from meshd.domain.k3s_versions import minor_of
 from meshd.domain.records import Facts
 from meshd.node.directory import Directory, Known
+from meshd.node.names import name_suffix
 from roles import NO_LEASE, ClusterPlan, GenesisState, RoleWish, Seat
 from roles.membership.seats import Succession
 
@@ -78,6 +79,8 @@ class DecidedState:
     stop: bool = False  # The local k3s of this plan must stop permanently.
     abandoned: tuple[str, ...] = ()  # Cluster ids of abandoned bootstrap attempts.
     succession: Succession = field(default_factory=Succession)  # Later changes, applied to `plan`.
+    is_adopted: bool = False  # The cluster ran before meshd did.
+    unadopted: tuple[str, ...] = ()  # Servers of an adopted cluster that have never had a seat.
 
     @property
     def epoch(self) -> int:
@@ -91,7 +94,11 @@ class DecidedState:
         The slots are used, not the phase: a node that stops voting keeps its decisions.
         """
         since = succession or Succession()
+        seated = {seat.node_name for seat in state.plan.seats} if state.plan else set()
+        left = () if since.epoch else {*state.first_voters} - seated - since.ever_seated
         return cls(
+            is_adopted=state.plan is not None and _is_adopted(state.plan),
+            unadopted=tuple(sorted(left)),
             generation=state.generation,
             plan=since.plan or state.plan,
             succession=since,
@@ -102,6 +109,11 @@ class DecidedState:
             stop=state.stop,
             abandoned=state.abandoned,
         )
+
+
+def _is_adopted(plan: ClusterPlan) -> bool:
+    first, *others = plan.seats
+    return not (plan.leased or others or first.node_name.endswith(name_suffix(first.node)))
 
 
 NO_K3S = DesiredState(seat="none", plan=None, formed=False)
@@ -149,6 +161,8 @@ def desired_state_for(
         desired,
         abandoned=standing.abandoned,
         hold=hold,
+        awaits_turn=serves and _awaits_turn(directory, desired.plan),
+        has_unadopted=bool(standing.unadopted),
         overlay=_overlay_address(directory, desired.plan),
         servers_version=_version_to_match(directory, desired),
         remove=(*lost, *dead_nodes_to_delete(directory, standing.succession)),
@@ -169,6 +183,18 @@ def desired_state_for(
         applied=_settings_to_match(directory, desired) if desired.formed else None,
         static_vip=_static_vip(directory, desired.plan) if serves else (),
     )
+
+
+def _awaits_turn(directory: Directory, plan: ClusterPlan) -> bool:
+    """Return whether this server must delay its takeover, because another one's goes first.
+
+    The controller seats one server at a time. But released servers keep their seats.
+    """
+    if not directory[directory.me].stands_by:
+        return False
+    here = [directory[seat.node] for seat in plan.seats if seat.node in directory.present()]
+    first = next(one.node for one in here if one.stands_by)
+    return first != directory.me or not all(one.is_ready or one.stands_by for one in here)
 
 
 def other_vip_interfaces(directory: Directory, plan: ClusterPlan) -> Iterator[tuple[Seat, Facts]]:

@@ -27,6 +27,7 @@ from meshd.domain.records import (
     PortsRecord,
     RelayPath,
 )
+from meshd.node.names import without_suffix
 from roles import Candidate, ClusterPlan, RoleWish, Seat
 from roles.plan import Location
 
@@ -213,6 +214,11 @@ class Known:
         """True if the node reports its k3s as ready."""
         return self.k3s is not None and self.k3s.state == "ready"
 
+    @property
+    def stands_by(self) -> bool:
+        """True if its k3s runs under another service, and waits to be adopted."""
+        return self.facts is not None and self.facts.standby is True
+
     def k3s_in(self, plan: ClusterPlan) -> K3sRecord | None:
         """Return the node's k3s record if it names the plan's cluster, otherwise None."""
         return self.k3s if self.k3s and self.k3s.cluster_id == plan.cluster_id else None
@@ -280,7 +286,7 @@ class Directory:
     def name_seats(self, plan: ClusterPlan | None) -> None:
         """Take the servers' names from a plan, to display until their own facts arrive."""
         for seat in plan.seats if plan is not None else ():
-            self[seat.node].seat_name = seat.node_name.rpartition("-")[0]
+            self[seat.node].seat_name = without_suffix(seat.node_name)
 
     def name_namesakes(self) -> None:
         """Flag the nodes that share a hostname, which is common with cloned images."""

@@ -63,6 +63,7 @@ from meshd.node.desired_state import (
 )
 from meshd.node.event_log import ServerLog, VipLog, genesis_notes, k3s_notes
 from meshd.node.ingest import LedgerView
+from meshd.node.membership.adoption import adoption_findings
 from meshd.node.membership.allow_list import (
     NEW_TOKEN,
     REPLACED,
@@ -288,6 +289,7 @@ class Node:
             yield from unapplied_settings(directory, plan)
             yield from site_health(directory, plan)
         yield from duplicate_addresses(directory, seated)
+        yield from adoption_findings(directory, standing)
         yield from reset_health(directory, standing)
         yield from maintenance_findings(directory, standing)
         yield from api_health(directory, standing, self.vip, self.observed)

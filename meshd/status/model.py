@@ -102,6 +102,7 @@ class GenesisStatus(msgspec.Struct, frozen=True, kw_only=True):
     votes: int
     epoch: int  # The number of etcd membership resets known to this node.
     root: str | None = None  # The digest by which tokens pin the cluster, once k3s here joined.
+    unadopted: tuple[str, ...] = ()  # Servers from before an adoption that meshd has never run.
 
 
 class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -281,6 +282,7 @@ def build_status(node: Node, now: Moment, *, uptime_s: float) -> Status:
             initialiser=node.directory.name(plan.initialiser) if plan is not None else None,
             votes=state.signatures,
             epoch=node.standing.succession.newest,
+            unadopted=node.standing.unadopted,
             root=state.root.hex() if state.root and own.k3s and own.k3s.cluster_id else None,
         ),
         cluster=_cluster(node, present, vip, now),

@@ -42,6 +42,7 @@ class GenesisStatus(TypedDict):
     generation: int
     initialiser: str | None
     epoch: NotRequired[int]
+    unadopted: NotRequired[list[str]]
     root: NotRequired[str | None]
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import errno
 import sqlite3
-from contextlib import closing
+from contextlib import closing, suppress
 from pathlib import Path
 
 from meshd.errors import MeshdError, rejoin_fix
@@ -161,6 +161,15 @@ def chain_votes(connection: sqlite3.Connection) -> None:
     before, _ = digests_in(connection)
     rows = [(_DIGEST_BEFORE, before), (_DIGEST, chained_digest(before, votes_in(connection)))]
     connection.executemany(_UPSERT_META, rows)
+
+
+def read_network(path: Path) -> str | None:
+    """Return the network id of a database; "" if it has none, and None without a database."""
+    if not path.exists():
+        return None
+    with suppress(*DATABASE_ERRORS), closing(sqlite3.connect(path)) as connection:
+        return str(dict(connection.execute("SELECT key, value FROM meta")).get("network", ""))
+    return ""
 
 
 def refuse_if_used(path: Path) -> None:

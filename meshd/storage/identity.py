@@ -22,6 +22,7 @@ from ledger import NodeId, Signer
 from meshd.domain.crypto.kdf import derive
 from meshd.errors import MeshdError, rejoin_fix
 from meshd.host.files import sync_directory, unused_path, write_atomic
+from meshd.node.names import without_suffix
 
 # Values that firmware reports when the vendor set none; compared in lower case.
 PLACEHOLDERS = frozenset(
@@ -140,9 +141,9 @@ def display_names(hostname: str, node_name: str) -> tuple[str, str]:
 
     The display name is the hostname that the Kubernetes Node was named after, so it never changes.
     """
-    named_after = node_name.rpartition("-")[0]
+    named_after = without_suffix(node_name)
     sound = hostname if hostname.isprintable() else ""
-    if _dns_label(hostname) == named_after:
+    if named_after in (_dns_label(hostname), hostname.lower()):
         return sound or named_after, ""
     return named_after, sound
 
@@ -276,6 +277,12 @@ def set_aside_if_cloned(state_dir: Path, identifiers: tuple[str, ...]) -> str | 
     )
 
 
+def set_state_aside(state_dir: Path) -> None:
+    """Move the state of an earlier cluster, if any, to a subdirectory. Raises `OSError`."""
+    if any((state_dir / name).exists() for name in ("cluster", "identity.key", "meshd.db")):
+        _move_state(state_dir, unused_path(state_dir / "earlier-cluster"))
+
+
 def clone_advice(state_dir: Path) -> str:
     """Return the operator's instructions for set-aside state, which may still be needed."""
     return (
@@ -292,7 +299,11 @@ def _new_aside_path(state_dir: Path) -> Path:
 def _move_state(state_dir: Path, aside: Path) -> None:
     """Move all state except `_STAYS` to `aside`. After a power cut the next start resumes it."""
     aside.mkdir(mode=0o700, exist_ok=True)
-    names = {path.name for path in state_dir.iterdir() if not path.name.startswith("cloned-")}
+    names = {
+        path.name
+        for path in state_dir.iterdir()
+        if not path.name.startswith(("cloned-", "earlier-"))
+    }
     for name in sorted(names - _STAYS - {RETURNING}):
         (state_dir / name).rename(aside / name)
     # Unsynced renames are kept or lost in any order. So sync the target before the source, and move

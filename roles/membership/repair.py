@@ -20,6 +20,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from ledger import Instant, NodeId
+from roles.membership.adoption import seat_adopted
 from roles.membership.repair_state import (
     Failure,
     HandOver,
@@ -137,6 +138,7 @@ def _choose_change(
 ) -> Iterator[PendingChange | RepairStep | Wait | None]:
     """Choose the next membership change when none is pending."""
     dead = view.dead(now)
+    yield from seat_adopted(view)
     yield from _remove_given_up(view, dead, now)
     yield from _reconcile_members(view, dead, now)
     if dead:

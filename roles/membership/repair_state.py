@@ -197,6 +197,16 @@ class ChangeVip:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class AdoptionView:
+    """The progress of an adoption, as the membership controller's leader sees it."""
+
+    unadopted: Collection[str] = ()  # Names of Nodes whose k3s runs under another service.
+    arriving: Collection[NodeId] = ()  # Those of them that are reachable, and wait for their turn.
+    adopted: Collection[NodeId] = ()  # Machines whose k3s is ready under meshd.
+    ready: Collection[str] = ()  # Names of the Ready Nodes.
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class RepairView:
     """The cluster as the membership controller's leader sees it now. Durations are unbroken.
 
@@ -238,6 +248,7 @@ class RepairView:
     spares: tuple[Seat, ...] = ()
     eligible: Mapping[NodeId, Instant] = field(default_factory=dict)
     strays: tuple[Seat, ...] = ()
+    adoption: AdoptionView = AdoptionView()
     mislabelled: tuple[str, ...] = ()
     restarts: Mapping[NodeId, str] = field(default_factory=dict)
     urgent: Collection[NodeId] = ()

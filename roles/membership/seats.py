@@ -281,6 +281,7 @@ class Succession:
         conflicting: changes with the same predecessor, none of which applies.
         before_last: the servers just before the last reset of the chain.
         readdressed: the last epoch of the chain in which a server's address changed; 0 if none.
+        ever_seated: the Node names of all who had a seat in those records, or in the plan.
     """
 
     plan: ClusterPlan | None = None
@@ -292,6 +293,7 @@ class Succession:
     conflicting: tuple[SignedChange, ...] = ()
     before_last: tuple[Seat, ...] = ()
     readdressed: int = 0
+    ever_seated: frozenset[str] = frozenset()
 
     @property
     def epoch(self) -> int:
@@ -362,6 +364,9 @@ def follow(plan: ClusterPlan | None, records: Records, *, held: bytes, me: NodeI
         conflicting=parted,
         before_last=_seats_before(chosen[-1], plan, records) if chosen else plan.seats,
         readdressed=_readdressed(plan, chosen, records),
+        ever_seated=frozenset(
+            s.node_name for one in (plan, *(o.record for o in path)) for s in one.seats
+        ),
     )
 
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import platform
 import secrets
 import socket
@@ -46,6 +47,7 @@ class NodeFacts:
     labels: tuple[str, ...]
     taints: tuple[str, ...]
     server: bool
+    annotations: tuple[tuple[str, str], ...] = ()
 
 
 async def run_agent(options: Options) -> None:
@@ -78,6 +80,7 @@ def node_facts(options: Options, *, server: bool) -> NodeFacts:
         labels=options.node_labels,
         taints=options.node_taints,
         server=server,
+        annotations=tuple(options.annotations.items()),
     )
 
 
@@ -200,10 +203,14 @@ class _Kubelet:
         node = _node(facts)
         answer = await self._request("POST", _NODES, node)
         if answer is not None and answer.status == 409:
-            patch = {"metadata": {"labels": node["metadata"]["labels"]}, "spec": node["spec"]}
+            patch = {"metadata": node["metadata"], "spec": node["spec"]}
             patch["status"] = {"nodeInfo": node["status"]["nodeInfo"]}
             answer = await self._request("PATCH", f"{_NODES}/{facts.name}", patch)
-        return answer is not None and answer.status in {200, 201}
+        is_registered = answer is not None and answer.status in {200, 201}
+        if is_registered and (address := os.environ.get("NOTIFY_SOCKET")):  # sd_notify(3).
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+                systemd.sendto(b"READY=1", address)
+        return is_registered
 
     async def renew_lease(self, facts: NodeFacts) -> bool:
         """Renew the Node's Lease. Return whether that succeeded."""
@@ -290,7 +297,7 @@ def _node(facts: NodeFacts) -> dict[str, Any]:
         labels["node-role.kubernetes.io/etcd"] = "true"
     labels |= dict(label.split("=", 1) for label in facts.labels if "=" in label)
     node: dict[str, Any] = {
-        "metadata": {"name": facts.name, "labels": labels, "annotations": {}},
+        "metadata": {"name": facts.name, "labels": labels, "annotations": dict(facts.annotations)},
         "spec": {"taints": [_taint(text) for text in facts.taints]},
         "status": {
             "addresses": [

@@ -24,12 +24,15 @@ from meshd.k3s.reconcile.steps import (
     Extend,
     NoteDatabase,
     NoteReset,
+    RejectAdoption,
+    RetireService,
     Run,
     RunReset,
     SetAside,
     SetDatabaseAside,
     Step,
     Stop,
+    TakeOver,
     TellReset,
 )
 from roles import ClusterPlan, Wait
@@ -282,6 +285,8 @@ class SimulatedReconciler:
                 self._move(step)
             case ConfigureReset() | RunReset() | TellReset() | NoteReset():
                 self._reset(step, desired)
+            case TakeOver() | RetireService() | RejectAdoption():
+                raise NotImplementedError  # See `simulations.adoption`.
 
     def _configure(self, step: Configure) -> None:
         desired, disk, plan = step.desired, self._k3s.disk, step.desired.plan

@@ -113,7 +113,7 @@ class World:
             if scenario.site_loss or any(spec.closed for spec in scenario.machines)
             else (),
         )
-        env = _environment_of(self)
+        self.environment = env = _environment_of(self)
         self.machines = [
             create_machine(spec, scenario, strategy, env) for spec in scenario.machines
         ]

@@ -148,14 +148,14 @@ def check_control_plane(content: Status) -> str | None:
     late = [one["name"] for one in seats if one["name"] not in lost and one["k3s"] != "ready"]
     why = f"; unreachable: {', '.join(lost)}" if lost else ""
     why += f"; k3s is not ready on {', '.join(late)}" if late else ""
-    if lost and _check_local_k3s(content) is None:
+    if lost and check_local_k3s(content) is None:
         why += ". This machine is ready, so you can stop waiting, but do not stop another server"
     return f"{have} of {want} servers are Ready{why}"
 
 
 def check_ready(content: Status) -> str | None:
     """Check that the cluster has formed, and that its control plane and this node are Ready."""
-    return check_formed(content) or check_control_plane(content) or _check_local_k3s(content)
+    return check_formed(content) or check_control_plane(content) or check_local_k3s(content)
 
 
 def check_new_node_ready(content: Status) -> str | None:
@@ -171,11 +171,12 @@ def check_new_node_ready(content: Status) -> str | None:
     died = all(one["state"] == "failed" and not is_gone(one) for one in missing)
     works = 2 * content["cluster"]["control_plane_ready"] > server_count(content)
     if missing and died and works and content["node"]["role"] == "worker":
-        return check_formed(content) or _check_local_k3s(content)
+        return check_formed(content) or check_local_k3s(content)
     return check_ready(content)
 
 
-def _check_local_k3s(content: Status) -> str | None:
+def check_local_k3s(content: Status) -> str | None:
+    """Check that k3s on this machine is ready, if it is to run one."""
     own = next((node for node in content["nodes"] if node["path"] == "self"), None)
     if content["node"]["role"] != "none" and (own is None or own["k3s"] != "ready"):
         state = own["k3s"] if own else "unknown"

@@ -31,6 +31,11 @@ _EXAMPLES = {
         meshd admin-key show - < admin.key
         meshd admin-key show admin.key > admin.pub
     """,
+    "meshd adopt": """
+        meshd adopt --dry-run              # what would change, and what is at risk today
+        meshd adopt --new meshd.yaml       # on the first server
+        meshd adopt --config meshd.yaml    # on each other machine
+    """,
     "meshd backup": """
         meshd backup
         meshd backup backup.zip --via root@n1    # onto your own computer
@@ -345,6 +350,11 @@ _EXAMPLES = {
         meshd reboot n2
         meshd reboot --all                          # for a new kernel
         meshd reboot --required --dry-run           # lists those with /run/reboot-required
+    """,
+    "meshd release": """
+        meshd release --dry-run
+        meshd release
+        meshd release --via root@n1
     """,
     "meshd reset": """
         meshd reset                                 # k3s' data is moved aside

@@ -84,6 +84,7 @@ def _bootstrap(given: bytes) -> str | None:
     """
     from meshd.config.sources import kairos_agent
     from meshd.host.files import make_directory, remove_file, write_atomic
+    from meshd.k3s.datadir.adoption import read_adoption
     from meshd.k3s.datadir.markers import read_mark
     from meshd.k3s.datadir.paths import K3sPaths
 
@@ -98,6 +99,10 @@ def _bootstrap(given: bytes) -> str | None:
     )
     if owner == "nobody":
         return "this boot is ephemeral, so meshd joins no cluster"
+    adoption = read_adoption(path.parents[1])
+    if adoption is not None and adoption.stage in ("standby", "releasing"):
+        # Kairos' files are not meshd's yet, or no longer. The daemon has its own copy.
+        return None if owner == "kairos" else "k3s is changing services: see `meshd status`"
     if owner == "kairos":
         if path.exists():
             remove_file(path)

@@ -37,7 +37,7 @@ if TYPE_CHECKING:
 
 _OF_STATE = (
     *("identity.key", "votes.head", "cluster/candidate/**/*", "cluster/started/*"),
-    *("cluster/k3s-settings.json", "cluster/node-password"),
+    *("cluster/k3s-settings.json", "cluster/node-password", "cluster/adoption.json"),
 )
 _OF_SERVER = (MARK_NAME, "token", "tls/**/*-ca.crt", "tls/**/*-ca.key", "manifests/**/*")
 
@@ -85,6 +85,8 @@ def _ready_server(status: Status, paths: K3sPaths) -> tuple[PeerStatus, Mark]:
         names = " or ".join(one["name"] for one in ready if one is not own)
         what = f"{own['name']} is not a ready server, so it cannot write a backup"
         raise NotPermitted("MESH-7135", what, fix=names and f"run it on {names}")
+    if unfinished := [one for one in status["health"] if one["code"] == "MESH-5049"]:
+        raise MeshdError("MESH-5049", unfinished[0]["message"])  # A restore could not probe them.
     return own, mark
 
 

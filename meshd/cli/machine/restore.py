@@ -141,7 +141,8 @@ def _restore_etcd(
         own, mark = _own(status), read_mark(paths.server)
         servers = [one for one in status["nodes"] if one["role"] == "control-plane"]
         wanted = {
-            "confirm_dead": [one["id"] for one in servers if one is not own],
+            "confirm_dead": [one["id"] for one in servers if one is not own]
+            + status["genesis"].get("unadopted", []),
             "by": "meshd restore",
             "readdress": isinstance(mark, Mark) and mark.node_ip != own["node_ip"],
             "snapshot": str(snapshot),

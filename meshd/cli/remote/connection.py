@@ -64,7 +64,7 @@ async def run_remote(
         connected.set()
 
     with tempfile.TemporaryFile() as stdin:
-        if files:
+        if files is not None:
             await trio.to_thread.run_sync(ssh.write_tar, stdin, files)
             stdin.seek(0)
         # A jump host's ssh ignores BatchMode. In a new session it finds no terminal to ask on.
@@ -100,8 +100,8 @@ async def _read_lines(
     add(rest.decode(errors="replace"))
 
 
-async def run_all(jobs: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
-    """Run jobs at once, and return their results in order. The first error cancels the others."""
+async def run_all(jobs: Iterable[Callable[[], Awaitable[T]]], *, cancels: bool = True) -> list[T]:
+    """Run jobs at once, and return their results in order. The first error `cancels` the others."""
     results: dict[int, T] = {}
     errors: list[MeshdError | OSError] = []
 
@@ -110,7 +110,8 @@ async def run_all(jobs: Iterable[Callable[[], Awaitable[T]]]) -> list[T]:
             results[number] = await job()
         except (MeshdError, OSError) as error:
             errors.append(error)
-            nursery.cancel_scope.cancel()
+            if cancels:
+                nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
         for number, job in enumerate(jobs):

@@ -20,14 +20,15 @@ import trio
 from meshd.cli.access.kubeconfig import merge_from_server
 from meshd.cli.cluster.bootstrap import read_cluster_id
 from meshd.cli.cluster.releases import channels_option
+from meshd.cli.cluster.status import server_count
 from meshd.cli.init_system import disk_errors
-from meshd.cli.options import duration
+from meshd.cli.options import confirm_conversion, duration
 from meshd.cli.output import cell, hint
 from meshd.cli.remote import ssh
 from meshd.cli.remote.connection import run_all
 from meshd.cli.remote.hosts import Host, probe_host
 from meshd.cli.remote.packages import find_packages
-from meshd.cli.remote.plan import Change, Target, plan_changes
+from meshd.cli.remote.plan import Change, Target, file_on, plan_changes
 from meshd.cli.remote.rollout import Rollout
 from meshd.cli.setup.config import first_k3s
 from meshd.config.shared_file import SharedFile
@@ -63,6 +64,8 @@ _NOT_APPLIED = ("MESH-3313", "MESH-3314", "MESH-3317")
     help="Restore a lost cluster from this file of `meshd backup`.",
 )  # fmt: skip
 @click.option("--cluster-id", metavar="ID", help="Confirm --restore without a prompt.")
+@click.option("--adopt", is_flag=True, help="Take over the k3s that runs on the machines.")
+@click.option("--yes", is_flag=True, help="With --adopt: convert SQLite without a prompt.")
 @click.option("--no-kubeconfig", is_flag=True, help="Leave the kubeconfig unchanged.")
 @click.option("--dry-run", is_flag=True, help="Check the machines, and show what would change.")
 @click.option("--timeout", "timeout_s", type=duration, help="The limit for each wait.")
@@ -75,6 +78,8 @@ def deploy(
     packages: Path | None,
     backup: Path | None,
     cluster_id: str | None,
+    adopt: bool,
+    yes: bool,
     no_kubeconfig: bool,
     dry_run: bool,
     timeout_s: float | None,
@@ -89,18 +94,26 @@ def deploy(
 
     It uses your own `ssh`, and needs root, or sudo without a password.
     """
+    if adopt and (backup or options["name"] or options["k3s"]):
+        raise click.UsageError("--adopt cannot be used with --restore, --name or --k3s")
     if shutil.which("ssh") is None:
         raise ssh.cannot_start(OSError(errno.ENOENT, os.strerror(errno.ENOENT)))
     with disk_errors():
         manifest = read_manifest(backup) if backup else None
-        is_new = not path.exists()
-        if is_new and manifest is None:
+        adopts = adopt and not path.exists()
+        if adopts and not _begin_adoption(
+            names, path, packages, options["vip"], timeout_s, dry_run=dry_run, yes=yes
+        ):
+            return hint("dry run: nothing was changed")
+        if (is_new := not path.exists()) and manifest is None:
             k3s = first_k3s(options["k3s"] or ("none" if k3s_from else None), channels)
             file = _new_file(path, len(names), options | {"k3s": k3s})
         else:
             file = _given_file(path, manifest, options)
-        found = find_packages(packages)
-        target = Target(file=file, is_new=is_new, packages=found, k3s_from=k3s_from, backup=backup)
+        target = Target(
+            file=file, is_new=is_new, packages=find_packages(packages), k3s_from=k3s_from,
+            backup=backup, adopts=adopt,
+        )  # fmt: skip
         hosts = _probe(names, file)
         changes = plan_changes(hosts, target)
         _print_plan(changes, target)
@@ -117,6 +130,43 @@ def deploy(
         return _finish(
             after, file, is_created=not any(h.root for h in hosts), merges=not no_kubeconfig
         )
+
+
+def _begin_adoption(
+    names: Sequence[str],
+    path: Path,
+    packages: Path | None,
+    vip: str | None,
+    timeout_s: float | None,
+    *,
+    dry_run: bool,
+    yes: bool,
+) -> bool:
+    """Check all hosts, adopt the first server and save its file; return whether that was done."""
+    draft = _new_file(path, 1, {"vip": vip, "name": None, "k3s": None})
+    hosts = _probe(names, draft)
+    first = min(
+        hosts,
+        key=lambda o: (o.has_foreign_k3s or not o.has_decided, not o.has_decided, not o.was_server),
+    )
+    if first.has_foreign_k3s or not first.has_decided:
+        target = Target(file=draft, is_new=True, packages=find_packages(packages), adopts=True)
+        _print_plan(changes := plan_changes(hosts, target), target)
+        rollout, options = Rollout(changes, target, timeout_s), [f"--vip={vip}"] * bool(vip)
+        _run(partial(rollout.check_adoption, first, options, installs=not dry_run))
+        if dry_run:
+            return False
+        if not first.has_etcd:
+            confirm_conversion(yes=yes)
+        _run(partial(rollout.begin_adoption, first, options))
+        (first,) = _probe([first.name], draft)
+    if (file := file_on(first)) is None:
+        raise MeshdError(
+            "MESH-7132", f"the file on {first.name} cannot be read", cause=first.ssh_error or None
+        )
+    if not dry_run:
+        write_new_config(file.text, path)
+    return not dry_run
 
 
 def _run(job: Callable[[], Awaitable[T]]) -> T:
@@ -204,8 +254,9 @@ def _finish(hosts: Sequence[Host], file: SharedFile, *, is_created: bool, merges
         merge_from_server(first.name, first.status["vip"]["address"], set_current=is_created)
     if refused := next((one for one in health if one["code"] in _NOT_APPLIED), None):
         raise MeshdError(refused["code"], refused["message"], fix=refused["fix"])
-    if headline := first.status.get("headline"):
-        click.echo(cell(headline["title"]))
+    cluster = first.status["cluster"]
+    wanted = cluster.get("control_plane_wanted") or server_count(first.status)
+    click.echo(f"done: {cluster['control_plane_ready']}/{wanted} servers ready")
     hint(f"next: export MESHD_VIA={shlex.quote(first.name)}; meshd status")
 
 

@@ -44,6 +44,9 @@ probe() { # probe NETWORK_ID: changes nothing
   flag lacks_memory_cgroup grep -qvw memory /sys/fs/cgroup/cgroup.controllers
   flag has_k3s any "$(command -v k3s)" $state/files/k3s
   flag has_foreign_k3s is_foreign
+  flag was_server any $k3s/server/token
+  flag has_etcd any $k3s/server/db/etcd/member/wal
+  flag has_decided any $state/cluster/adoption-decision.json
   flag has_state any $state/identity.key $k3s/*/meshd-cluster.json
   flag is_in_network grep -qaF "network$1" $state/meshd.db $state/meshd.db-wal
   flag is_restoring any $state/restore

@@ -42,6 +42,9 @@ class Host(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     lacks_memory_cgroup: bool = False
     has_k3s: bool = False
     has_foreign_k3s: bool = False
+    was_server: bool = False
+    has_etcd: bool = False
+    has_decided: bool = False
     has_state: bool = False
     is_in_network: bool = False
     is_restoring: bool = False

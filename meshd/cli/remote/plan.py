@@ -27,6 +27,7 @@ class Target:
     packages: Sequence[Package]
     k3s_from: Path | None = None
     backup: Path | None = None
+    adopts: bool = False
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -49,7 +50,9 @@ class Change:
             steps.append(f"{'change' if host.config else 'write'} the configuration")
         if self.installs_k3s:
             steps.append("install k3s")
-        if not host.root:
+        if host.has_foreign_k3s:
+            steps.append("adopt k3s")
+        elif not host.root:
             steps.append("wait for the cluster" if host.status else "start meshd")
         return steps or ["finish the interrupted run"] * host.is_unfinished
 
@@ -70,7 +73,7 @@ def plan_changes(hosts: Sequence[Host], target: Target) -> list[Change]:
         Change(
             host=host,
             package=_package_for(host, target),
-            writes_config=not ((own := _file_on(host)) and own.pinned_to(root).text == wanted),
+            writes_config=not ((own := file_on(host)) and own.pinned_to(root).text == wanted),
             installs_k3s=target.k3s_from is not None and not host.has_k3s,
         )
         for host in hosts
@@ -82,7 +85,8 @@ def cluster_root(hosts: Sequence[Host], target: Target) -> bytes:
     return target.file.token.network.cluster or next((one.root for one in hosts if one.root), b"")
 
 
-def _file_on(host: Host) -> SharedFile | None:
+def file_on(host: Host) -> SharedFile | None:
+    """Return the valid meshd.yaml that is installed on a host, or None."""
     with suppress(ConfigError, UnicodeDecodeError):
         return SharedFile.parse(decode_text(host.config), Path("meshd.yaml"))
     return None
@@ -126,17 +130,18 @@ def _system_obstacles(host: Host, target: Target) -> Iterator[str]:
         yield "it has no `tar`: install that"
     if host.lacks_memory_cgroup:
         yield "k3s needs the memory cgroup: add cgroup_enable=memory to the kernel command line"
-    if not (host.has_k3s or target.k3s_from or target.file.settings.fetches_k3s):
+    if not (host.has_k3s or target.k3s_from or target.adopts or target.file.settings.fetches_k3s):
         how = "--k3s VERSION" if target.is_new else "p2p.meshd.k3s_version"
         yield f"it has no k3s, and none is named: add {how}, or --k3s-from DIR"
 
 
 def _membership_obstacles(host: Host, hosts: Sequence[Host], target: Target) -> Iterator[str]:
-    own, file = _file_on(host), target.file
+    own, file = file_on(host), target.file
     is_other = own and own.settings.network.network_id != file.settings.network.network_id
     is_other = is_other or (host.has_state and not host.is_in_network)
     if host.has_foreign_k3s:
-        yield "it already has a k3s cluster that meshd did not create"
+        if not target.adopts:
+            yield "it already has a k3s cluster that meshd did not create: --adopt takes it over"
     elif is_other or host.root not in (b"", cluster_root(hosts, target)):
         yield (
             f"it belongs to a cluster, but {file.path} does not exist: name that cluster's file "
@@ -150,6 +155,10 @@ def _membership_obstacles(host: Host, hosts: Sequence[Host], target: Target) -> 
 
 def _cluster_obstacles(hosts: Sequence[Host], target: Target) -> Iterator[str]:
     file, has_member = target.file, any(host.has_state for host in hosts)
+    if target.adopts:
+        if target.is_new and not any(host.was_server for host in hosts):
+            yield "none of these machines is a k3s server, with which an adoption begins"
+        return
     if file.token.network.cluster and not (has_member or target.backup):
         yield (
             f"{file.path} only joins its cluster: name one of that cluster's machines, too. For a "

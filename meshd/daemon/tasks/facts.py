@@ -64,6 +64,7 @@ class FactsCollector:
     node_name: Callable[[], str]  # Returns the name of this machine's Kubernetes Node.
     overlay: Overlay
     applied: Callable[[], Pairs] = tuple  # Returns the k3s server's applied changeable settings.
+    stands_by: Callable[[], bool] = bool
     usage: ResourceUsage = field(default_factory=ResourceUsage)
 
     def read(self, addresses: Sequence[str], blocked: str | None) -> Facts:
@@ -110,6 +111,7 @@ class FactsCollector:
             protocol_max=PROTOCOL_MAX,
             fuse=True,  # meshd.supervisor runs a lease watchdog beside every k3s that it starts.
             blocked=blocked,
+            standby=self.stands_by() or msgspec.UNSET,
             relays=acts_as_relay(settings, {name, hostname, node_name}),
             booted_s=self.usage.booted_s,
             disk_gib=self.usage.disk_gib,

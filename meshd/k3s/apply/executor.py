@@ -51,7 +51,7 @@ from meshd.k3s.launch.service import K3sService
 from meshd.k3s.launch.settings import is_on_probation
 from meshd.k3s.membership.client import is_listening
 from meshd.k3s.reconcile.reset import ATTEMPT_S
-from meshd.k3s.reconcile.state import MARK_NAME, Mark, ProcessState
+from meshd.k3s.reconcile.state import MARK_NAME, AdoptedNode, Mark, ProcessState
 from meshd.k3s.reconcile.steps import (
     Configure,
     ConfigureReset,
@@ -59,12 +59,15 @@ from meshd.k3s.reconcile.steps import (
     Extend,
     NoteDatabase,
     NoteReset,
+    RejectAdoption,
+    RetireService,
     Run,
     RunReset,
     SetAside,
     SetDatabaseAside,
     Step,
     Stop,
+    TakeOver,
     TellReset,
 )
 from meshd.k3s.upgrade.settings_rollback import SettingsProbation
@@ -117,6 +120,7 @@ class Executor:
     preparer: Preparer
     clock: Callable[[], float]
     read_host: Callable[[], Awaitable[HostFacts]]
+    standby: AdoptedNode | None = None  # The k3s to take over.
     configured: tuple[DesiredState, Launch] | None = None
     attempt: tuple[Launch, float] | None = None
     emptied: frozenset[str] = frozenset()
@@ -145,10 +149,20 @@ class Executor:
                 await self._configure(step, context)
             case Run():
                 await self._run(step, context)
+            case TakeOver() | RetireService() | RejectAdoption():
+                await self._adopt(step)
             case ConfigureReset() | RunReset() | TellReset() | NoteReset():
                 await self._reset(step, context)
             case EndContainers() | SetAside() | SetDatabaseAside() | NoteDatabase():
                 await trio.to_thread.run_sync(self._change_disk, step)
+
+    async def _adopt(self, step: TakeOver | RetireService | RejectAdoption) -> None:
+        from meshd.k3s.apply.adoption.switch import run_step  # noqa: PLC0415  # Rarely used.
+
+        await trio.to_thread.run_sync(run_step, self.state_dir, self.paths, step)
+        _LOG.info("adoption_step", step=type(step).__name__)
+        if not isinstance(step, TakeOver):
+            self.standby = None
 
     async def _run(self, step: Run, context: ReconcileContext) -> None:
         assert self.configured is not None

@@ -126,6 +126,7 @@ class Reconciler:
             listen_until=self._listen_until,
             others_stop_by=self._rollback_deadline[1],
             attempt_ends_at=attempt[1] if attempt is not None else None,
+            standby=self._executor.standby,
             stage=context.stage,
             no_tokens=context.tokens if isinstance(context.tokens, Wait) else None,
             preflight=preflight,

@@ -23,12 +23,7 @@ async def end_k3s(state_dir: Path, vip: str | None) -> bool:
     Raises:
         OSError: the VIP could not be removed.
     """
-    directory = state_dir / "k3s"
-    record = procfs.read_json(directory / "running.json")
-    runs = record is not None and procfs.is_alive(record)
-    if record is not None and runs:
-        running = process.K3sProcess(record, is_child=False, log_from=0)
-        running.stop(process.GRACE_S)
+    runs = stop_k3s_process(state_dir)
     stop_kube_vip()
     permit = read_permit(state_dir)
     paths = K3sPaths() if permit is None else K3sPaths(data_dir=Path(permit.data_dir))
@@ -36,3 +31,12 @@ async def end_k3s(state_dir: Path, vip: str | None) -> bool:
     if vip is not None:
         await remove_address(vip)
     return runs
+
+
+def stop_k3s_process(state_dir: Path) -> bool:
+    """Stop k3s gracefully, but not its containers; return whether it was running."""
+    record = procfs.read_json(state_dir / "k3s" / "running.json")
+    if record is None or not procfs.is_alive(record):
+        return False
+    process.K3sProcess(record, is_child=False, log_from=0).stop(process.GRACE_S)
+    return True

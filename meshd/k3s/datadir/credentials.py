@@ -39,6 +39,8 @@ _TLS_FILES = tuple(
     sorted([f"{name}.{end}" for name in AUTHORITIES for end in ("crt", "key")] + ["service.key"])
 )
 _TOKEN = re.compile(r"[0-9a-f]{64}")
+_ADOPTED = "adopted"
+"""Beside a file of this name, a token is whatever text the cluster's owner chose."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -57,8 +59,8 @@ class CandidateSecrets:
 
     @property
     def ca_hash(self) -> str:
-        """The hex SHA-256 of `server-ca.crt` as it is on disk: the part after `K10`."""
-        return hashlib.sha256(dict(self.tls)["server-ca.crt"]).hexdigest()
+        """The hash of `server-ca.crt`: the part after `K10`."""
+        return hash_ca(dict(self.tls)["server-ca.crt"])
 
     @property
     def tokens(self) -> tuple[str, str]:
@@ -86,6 +88,35 @@ def prepare_secrets(state_dir: Path) -> CandidateSecrets:
             _generate_staged(directory).rename(directory)
         sync_directory(directory.parent)  # An earlier start may have crashed before this sync.
         return _load(directory)
+
+
+def hash_ca(bundle: bytes) -> str:
+    """Return the SHA-256 of a CA's file, or of a chain's root (k3s pkg/clientaccess, hashCA)."""
+    if bundle.count(b"BEGIN CERTIFICATE") > 1:
+        last, *others = x509.load_pem_x509_certificates(bundle)
+        issuers = {one.subject: one for one in others}
+        while issuer := issuers.pop(last.issuer, None):
+            last = issuer
+            if last.subject == last.issuer:
+                return last.fingerprint(SHA256()).hex()
+    return hashlib.sha256(bundle).hexdigest()
+
+
+def adopt_secrets(
+    state_dir: Path, tls: Path, server_token: str, agent_token: str
+) -> CandidateSecrets:
+    """Store a running cluster's CAs and tokens as this node's secrets. Raises `OSError`."""
+    directory = _directory(state_dir)
+    make_directory(directory / "tls" / "etcd", mode=0o700)
+    for name in _TLS_FILES:
+        write_atomic(directory / "tls" / name, (tls / name).read_bytes())
+    for name, text in {
+        "server-token": server_token,
+        "agent-token": agent_token,
+        _ADOPTED: "",
+    }.items():
+        write_atomic(directory / name, text.encode())
+    return _load(directory)
 
 
 class SecretStore:
@@ -183,10 +214,11 @@ def _load(directory: Path) -> CandidateSecrets:
 
 def _token_in(path: Path) -> str | None:
     try:
-        text = path.read_text(encoding="ascii")
+        text = path.read_text(encoding="utf-8")
     except (FileNotFoundError, UnicodeDecodeError):
         return None
-    return text if _TOKEN.fullmatch(text) else None
+    is_valid = _TOKEN.fullmatch(text) or (text and path.with_name(_ADOPTED).exists())
+    return text if is_valid else None
 
 
 def _new_tls_files() -> Iterator[tuple[str, bytes]]:

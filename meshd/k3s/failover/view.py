@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import hashlib
-from functools import lru_cache
-
-from ledger import NodeId, public_key_of
 from meshd.k3s.failover.actions import Machine
 from meshd.k3s.failover.detector import ClusterView, Peer
 from meshd.node import Directory, Known, Node
 from meshd.node.directory import FULL_MESH_MAX
+from meshd.node.membership.adoption import name_owners
 
 
 def build_view(node: Node) -> ClusterView:
@@ -19,11 +16,12 @@ def build_view(node: Node) -> ClusterView:
         return ClusterView(me=node.me)
     present = directory.present()
     in_use = {directory[one].node_ip for one in present}
+    owners = name_owners(directory, node.standing)
     members = [
         known
         for known in directory.others()
         if known.node_ip and known.k3s_in(plan) and not known.leaves
-        if known.facts and known.facts.node_name.endswith(name_suffix(known.node))
+        if known.node in owners
         if known.node in present or known.node_ip not in in_use  # Else a probe hits a new owner.
     ]
     return ClusterView(
@@ -33,12 +31,6 @@ def build_view(node: Node) -> ClusterView:
         on_overlay=node.facts.overlay is not None,
         is_full_mesh=len(directory) <= FULL_MESH_MAX,
     )
-
-
-@lru_cache(maxsize=1024)
-def name_suffix(node: NodeId) -> str:
-    """Return the key-derived suffix of a peer's Node name, which prevents impersonation."""
-    return f"-{hashlib.sha256(public_key_of(node)).hexdigest()[:8]}"
 
 
 def _peer_of(directory: Directory, known: Known) -> Peer:

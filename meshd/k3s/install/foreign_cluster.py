@@ -36,7 +36,8 @@ def refuse_foreign(paths: K3sPaths, now: datetime) -> None:
     raise NotPermitted(
         "MESH-5040",
         f"k3s on this machine belongs to a cluster that meshd did not create: {cluster}",
-        fix=f"nothing was changed. If you do not need that cluster, back up {paths.data_dir}, run "
+        fix="nothing was changed. To keep that cluster, begin with `meshd adopt --dry-run`. If you "
+        f"do not need it, back up {paths.data_dir}, run "
         "`k3s-uninstall.sh` (on a worker `k3s-agent-uninstall.sh`), and try again",
     )
 

@@ -133,7 +133,7 @@ class Preparer:
         if desired.seat == "initialiser":
             stage: Literal["prepared", "begun"] = "begun" if mark.begun else "prepared"
             write_first_start(self.state_dir, plan.cluster_id, stage)
-            if not step.has_database:
+            if not (step.has_database or mark.from_sqlite):
                 self._write_authorities(ours)
         if desired.seat != "worker":
             interface = host.interface_of(node_ip)
@@ -161,6 +161,8 @@ class Preparer:
         write_atomic(self.paths.drop_in, content, mode=_DROP_IN_MODE)
         grant_permit(self.state_dir, permit)
         started = launch(desired, settings, machine, begun=mark.begun)
+        if mark.from_sqlite and not mark.begun:  # k3s creates etcd from that database.
+            started = replace(started, needs=(self.paths.sqlite,), keeps=())
         password = tokens.server or tokens.agent
         sources = drift.sources(self.paths, started.argv[2:])
         return replace(
@@ -338,7 +340,7 @@ class Preparer:
         if mark is None:
             held = () if desired.formed else tuple(self.paths.users_manifests())
             mark = msgspec.structs.replace(fresh, held=held, epoch=desired.epoch)
-        begun = mark.begun or disk.has_etcd
+        begun = mark.begun or (disk.has_etcd and not disk.converts)
         mark = msgspec.structs.replace(mark, begun=begun, revision=desired.revision)
         write_mark(self.paths.server, mark)
         return mark

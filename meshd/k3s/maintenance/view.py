@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 from ledger import NodeId
 from meshd.domain.k3s_versions import bare_version, is_newer, version_numbers
 from meshd.domain.maintenance import MaintenanceRecord
-from meshd.k3s.failover.view import name_suffix
 from meshd.k3s.maintenance.spec import Spec
 from meshd.node import Node
+from meshd.node.membership.adoption import name_owners
 from meshd.node.membership.maintenance import record_of
 from roles.membership.maintenance import Maintenance
 
@@ -117,12 +117,13 @@ def machines_of(node: Node) -> tuple[Machine, ...]:
     if plan is None or not node.standing.formed:
         return ()
     seats = {seat.node: seat.node_name for seat in plan.seats}
+    owners = name_owners(node.directory, node.standing)
     for known in node.directory:
         name = seats.get(known.node) or (known.facts.node_name if known.facts else "")
         k3s = known.k3s_in(plan)
         is_member = k3s is not None and not (known.leaves or known.is_outside)
         # A worker must not get another machine's Node drained by claiming its name.
-        if known.node not in seats and not (is_member and name.endswith(name_suffix(known.node))):
+        if known.node not in seats and not (is_member and known.node in owners):
             continue
         is_ready = is_member and known.is_ready and known.node in present
         machine = Machine(

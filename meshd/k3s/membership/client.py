@@ -128,7 +128,7 @@ class MembershipClient:
         state, records = _decode_config_map(written.get("data") or {})
         version = written["metadata"]["resourceVersion"] if status == _OK else ""
         before, self._observed = self._observed, (now, version)
-        self._members = tuple(map(_parse_member, members))
+        self._members = tuple(map(parse_member, members))
         return ClusterObservation(
             version=version,
             state=state,
@@ -223,7 +223,7 @@ class MembershipClient:
 
         `nodes` are the existing Nodes. An excluded server's Node stays until it has left etcd.
         """
-        members = self._members or tuple(map(_parse_member, await self._api.members() or ()))
+        members = self._members or tuple(map(parse_member, await self._api.members() or ()))
         servers = {one.name for one in members}
         return bool(servers) and await self._admission.reconcile(allowed, nodes, servers)
 
@@ -322,7 +322,7 @@ def _is_labelled(node: Mapping[str, Any]) -> bool:
     return any(name in (node["metadata"].get("labels") or {}) for name in ROLES)
 
 
-def _parse_member(fields: Mapping[str, Any]) -> Member:
+def parse_member(fields: Mapping[str, Any]) -> Member:
     """Convert an entry of the `/db/info` member list to a `Member`."""
     urls = fields.get("peerURLs") or [""]
     return Member(

@@ -98,12 +98,8 @@ def disk_error(
         reason = _foreign(mark, present) or _mark_mismatch(mark, cluster_id, node_name, node_ip)
         if reason is not None:
             return reason
-    if disk.has_sqlite and not disk.has_etcd:
-        return (
-            "k3s' server directory holds the SQLite database of a single-server cluster that "
-            "meshd did not create and will not touch: if you do not need that cluster, back up "
-            "the directory and move it away"
-        )
+    if (reason := _sqlite_error(disk)) is not None:
+        return reason
     mark = disk.server_mark
     if isinstance(mark, Mark) and disk.has_etcd and mark.epoch < epoch:
         return (
@@ -121,10 +117,25 @@ def disk_error(
     return None
 
 
+def _sqlite_error(disk: DiskState) -> str | None:
+    if disk.is_half_converted:
+        return (
+            "the copy of the database from SQLite into etcd was interrupted: meshd sets that part "
+            "aside, and k3s copies it again"
+        )
+    if disk.has_sqlite and not (disk.has_etcd or disk.converts):
+        return (
+            "k3s' server directory holds the SQLite database of a single-server cluster that "
+            "meshd did not create and will not touch: if you do not need that cluster, back up "
+            "the directory and move it away"
+        )
+    return None
+
+
 def _data_loss(disk: DiskState, first_start: FirstStart) -> str | None:
     """Return an error if this node would re-initialise a cluster whose data it lost, else None."""
     mark = disk.server_mark
-    if disk.has_etcd:
+    if disk.has_etcd or disk.converts:
         return None
     if mark is None and first_start != "never":
         # The marker was written before that record, so k3s' data was lost along with the marker.
@@ -132,7 +143,7 @@ def _data_loss(disk: DiskState, first_start: FirstStart) -> str | None:
             "the cluster was created here, but k3s' server directory is missing: mount its disk, "
             "or restore it from a backup; an empty one would create a second cluster"
         )
-    if first_start == "begun" or (isinstance(mark, Mark) and mark.begun):
+    if first_start == "begun" or (isinstance(mark, Mark) and (mark.begun or mark.from_sqlite)):
         return (
             "the cluster was created on this machine, but its database is missing: restore it "
             "from a backup, or with `meshd bootstrap reset --from-snapshot FILE`; an empty one "

@@ -15,6 +15,7 @@ from typing import Protocol
 import msgspec
 
 from meshd.domain.events import DesiredState, Retire
+from meshd.k3s.reconcile.adoption import finish_conversion, take_over
 from meshd.k3s.reconcile.node_address import address_of, moved_on_overlay, readdressed
 from meshd.k3s.reconcile.preconditions import start_blocker
 from meshd.k3s.reconcile.reset import ensure_down, pause_for_roll_back, reset_membership
@@ -235,6 +236,8 @@ def _configure(desired: DesiredState, state: ObservedState) -> Actions:
 
 RULES: Sequence[Rule] = (
     extend_lease,
+    take_over,
+    finish_conversion,
     reset_membership,
     pause_for_roll_back,
     retire_database,

@@ -63,6 +63,16 @@ class Mark(msgspec.Struct, frozen=True, kw_only=True):
     held: tuple[str, ...] = ()
     epoch: int = 0
     revision: int = 0
+    from_sqlite: bool = False  # It was adopted with SQLite; until `begun`, that is the database.
+
+
+class AdoptedNode(msgspec.Struct, frozen=True, kw_only=True):
+    """The identity that k3s had on this machine before meshd, which an adoption keeps."""
+
+    node_name: str
+    node_ip: str
+    is_server: bool
+    ca_hash: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -82,6 +92,17 @@ class DiskState:
         """True if the data belongs to a cluster that meshd did not create."""
         server = self.has_server_files and self.server_mark is None
         return server or (self.has_unknown_agent and self.agent_mark is None)
+
+    @property
+    def converts(self) -> bool:
+        """True while k3s has yet to copy an adopted SQLite database, which it then renames."""
+        mark = self.server_mark
+        return isinstance(mark, Mark) and mark.from_sqlite and not mark.begun and self.has_sqlite
+
+    @property
+    def is_half_converted(self) -> bool:
+        """True if etcd has only a part of the SQLite database."""
+        return self.converts and self.has_etcd
 
     @property
     def has_unknown_agent(self) -> bool:
@@ -218,6 +239,7 @@ class ObservedState:
         preflight: None if k3s' files already match the desired state.
         stuck_pid: a k3s to restart, such as an agent waiting for a server that it cannot join.
         others_answer: whether another server responds; probed only after removal from etcd.
+        standby: the k3s to take over, until its old service is retired.
     """
 
     disk: DiskState
@@ -239,6 +261,7 @@ class ObservedState:
     preflight: PreflightFacts | None = None
     stuck_pid: int | None = None
     others_answer: bool = False
+    standby: AdoptedNode | None = None
 
     def may_start(self, cluster: str) -> bool:
         """Return whether the stored permission to start k3s is for this cluster, or unknown."""

@@ -65,6 +65,24 @@ class NoteDatabase:
 
 
 @dataclass(frozen=True, slots=True)
+class TakeOver:
+    """Step: mark the data of a k3s that another service runs. From then on only meshd starts it."""
+
+    mark: Mark
+    is_server: bool
+
+
+@dataclass(frozen=True, slots=True)
+class RetireService:
+    """Step: stop the service that ran k3s before, and put its configuration files away."""
+
+
+@dataclass(frozen=True, slots=True)
+class RejectAdoption:
+    """Step: end the standby, because the cloud-config is that of another cluster."""
+
+
+@dataclass(frozen=True, slots=True)
 class Configure:
     """Step: write all files that k3s needs for the desired state.
 
@@ -132,6 +150,9 @@ Step = (
     | SetAside
     | SetDatabaseAside
     | NoteDatabase
+    | TakeOver
+    | RetireService
+    | RejectAdoption
     | Configure
     | Run
     | ConfigureReset

@@ -80,7 +80,7 @@ class RestartPolicy:
 
     async def decide(self, desired: DesiredState) -> None:
         """Begin a due restart if it is permitted or needs no permit, and select the binary."""
-        is_alone = desired.formed and desired.is_alone  # No peer is down.
+        is_alone = desired.formed and desired.is_alone and not desired.has_unadopted
         if desired.restart or is_alone or self.rolling.is_expired:
             await self.restart_if_due()
         self.binaries = await self.cache.reconcile(desired, self._starts, self._clock().at)

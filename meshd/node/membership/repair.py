@@ -26,6 +26,7 @@ from roles.membership.allow_list import AllowLists, allow_list_records
 from roles.membership.repair import next_step, why_excluded
 from roles.membership.repair_state import (
     LEASE_S,
+    AdoptionView,
     ChangeVip,
     ClusterObservation,
     CompareAndSwap,
@@ -271,6 +272,7 @@ class RepairPlanner:
             urgent=[node for node, one in due.items() if one.urgent],
             vip_holders=[node for node, one in due.items() if one.vip_here],
             vip_change=_vip_change(directory, plan),
+            adoption=_adoption_view(directory, standing, observation),
         )
         step = next_step(view, now.at)
         if self._outlook is None or not self._outlook.waits or self._outlook.until_ms:
@@ -279,6 +281,9 @@ class RepairPlanner:
         self._outlook = outlook_of(
             step, state, directory, plan, observation=observation, now=now, turn=turn
         )
+        if standing.is_adopted:
+            left = _unadopted_nodes(directory, observation)
+            self._outlook = msgspec.structs.replace(self._outlook, unadopted=left)
         wait = step if isinstance(step, Wait) else Wait("")
         self._wait = replace(wait, fix=_with_names(wait.fix, directory))
         self._observed_at = now.at
@@ -386,6 +391,26 @@ def ranked_spares(
     kept = {one.node: why_excluded(one.shown) for one in found.eligible if one.node in barred}
     eligible = tuple(one for one in found.eligible if one.node not in kept)
     return replace(found, eligible=eligible, refused={**found.refused, **kept})
+
+
+def _adoption_view(
+    directory: Directory, standing: DecidedState, observation: ClusterObservation
+) -> AdoptionView:
+    waiting = [(one.node, one.facts) for one in directory if one.facts and one.stands_by]
+    here = directory.present()
+    return AdoptionView(
+        unadopted={*standing.unadopted, *(facts.node_name for _, facts in waiting)},
+        arriving=[node for node, facts in waiting if node in here and facts.may_vote],
+        adopted=[one.node for one in directory.here() if one.is_ready and not one.stands_by],
+        ready=observation.ready,
+    )
+
+
+def _unadopted_nodes(directory: Directory, observation: ClusterObservation) -> tuple[str, ...]:
+    """Return the etcd members and Ready Nodes on which meshd does not run k3s."""
+    own = {one.facts.node_name for one in directory if one.facts and not one.stands_by}
+    names = observation.ready | ({one.name for one in observation.members} & observation.nodes)
+    return tuple(sorted(names - own))[:REMOVED_MAX]
 
 
 def _restarts(directory: Directory, plan: ClusterPlan) -> dict[NodeId, K3sRecord]:

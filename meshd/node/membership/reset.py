@@ -26,6 +26,7 @@ from meshd.node.desired_state import (
     is_resetting,
 )
 from meshd.node.directory import Directory
+from meshd.node.names import without_suffix
 from roles import ClusterPlan, Finding, GenesisState, Seat
 from roles.membership.seats import (
     Records,
@@ -56,7 +57,7 @@ def seat_named(seats: Sequence[Seat], wanted: str) -> Seat:
     for seat in seats:
         if wanted in (seat.node, seat.node_name):
             return seat
-    found = [seat for seat in seats if wanted == seat.node_name.rpartition("-")[0]]
+    found = [seat for seat in seats if wanted == without_suffix(seat.node_name)]
     if len(found) == 1:
         return found[0]
     problem = "matches several servers" if found else "matches no server"
@@ -167,6 +168,19 @@ def refuse_unaccounted(directory: Directory, silent: Sequence[Seat]) -> None:
         )
 
 
+def refuse_unadopted(directory: Directory, standing: DecidedState, dead: Sequence[str]) -> None:
+    """Refuse while a server that meshd does not run may keep the old cluster alive."""
+    alive = {name for one in directory.here() if one.k3s for name in one.k3s.voters}
+    alive |= {one.facts.node_name for one in directory.here() if one.facts}
+    if names := [name for name in standing.unadopted if name in alive or name not in dead]:
+        raise MeshdError(
+            "MESH-4023",
+            f"meshd has not adopted {join_names(names)}, so it cannot stop k3s there",
+            fix="finish the adoption. Only if such a server will never run with its old disk "
+            "again, name it with --confirm-dead",
+        )
+
+
 def refuse_quorum_possible(directory: Directory, plan: ClusterPlan, steady: Sequence[Seat]) -> None:
     """Refuse if the servers reachable at the addresses that etcd knows form a quorum."""
     if len(steady) <= len(plan.seats) // 2:
@@ -234,13 +248,13 @@ def sole_server_move(directory: Directory, standing: DecidedState) -> AddressCha
         return None
     resets = [one.record for one in (*changes.chain, *changes.rivals)]
     ever = {node for one in resets for node in (*one.dead, *(seat.node for seat in one.seats))}
-    if changes.revision != len(changes.chain) or ever - {directory.me}:
+    if changes.revision != len(changes.chain) or ever - {directory.me} or standing.unadopted:
         return None
     present = directory.present()
     for known in directory.others():
         record = known.k3s
         is_server = record is not None and record.seat in ("initialiser", "server")
-        if is_server or (known.k3s_in(plan) and known.node not in present):
+        if is_server or known.stands_by or (known.k3s_in(plan) and known.node not in present):
             return None
     try:
         (seat,) = readdress_seats(directory, plan, plan.seats)
@@ -339,7 +353,9 @@ def propose_reset(
         )
     rivals = conflicting_resets(directory, standing)
     nameable = affected_seats(plan, standing.succession)
-    dead = tuple(dict.fromkeys(seat_named(nameable, name) for name in confirm_dead))
+    refuse_unadopted(directory, standing, confirm_dead)
+    seated = (name for name in confirm_dead if name not in standing.unadopted)
+    dead = tuple(dict.fromkeys(seat_named(nameable, name) for name in seated))
     present = directory.present()
     refuse_alive_declared_dead(directory, dead, present)
     others = [seat for seat in nameable if seat.node != directory.me]

@@ -6,11 +6,13 @@ adds to the file's values (docs.k3s.io/installation/configuration).
 
 from __future__ import annotations
 
+import json
 import os
 import platform
 import sys
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import Literal
 
@@ -56,6 +58,10 @@ _VALUES = _words("""
     resolv-conf server service-node-port-range servicelb-namespace snapshotter
     system-default-registry secrets-encryption-provider token token-file v vmodule vpn-auth
     vpn-auth-file write-kubeconfig write-kubeconfig-group write-kubeconfig-mode
+""")
+_MASKED = _words("""
+    K3S_TOKEN K3S_AGENT_TOKEN -t --token --agent-token --datastore-endpoint --etcd-s3-access-key
+    --etcd-s3-secret-key
 """)
 _SHORT = {"t": "token", "s": "server", "d": "data-dir", "c": "config", "o": "write-kubeconfig"}
 _ENVIRONMENT = {
@@ -125,6 +131,7 @@ class Options:
     kubeconfig_mode: int
     datastore: str | None
     critical: Mapping[str, str]
+    annotations: Mapping[str, str]
 
 
 def parse(argv: Sequence[str], environment: Mapping[str, str]) -> Options:
@@ -169,10 +176,23 @@ def parse(argv: Sequence[str], environment: Mapping[str, str]) -> Options:
         etcd_args=settings.get("etcd-arg", ()),
         port=int(last("https-listen-port") or "6443"),
         kubeconfig_mode=int(last("write-kubeconfig-mode") or "0600", 8),
+        annotations=_annotations(argv, file, environment),
         datastore=last("datastore-endpoint"),
         critical={name: ",".join(settings.get(flag, ())) for name, flag in _CRITICAL.items()}
         | {"DisableServiceLB": str("servicelb" in settings.get("disable", ())).lower()},
     )
+
+
+def _annotations(
+    argv: Sequence[str], file: _Settings, environment: Mapping[str, str]
+) -> dict[str, str]:
+    """Return the Node's annotations about this start (k3s pkg/nodeconfig)."""
+    given = [argv[0], *(f"--{name}={one}" for name in file for one in file[name]), *argv[1:]]
+    words = [part for one in given for part in (one.split("=", 1) if one[:2] == "--" else [one])]
+    masked = ["********" if flag in _MASKED else one for flag, one in pairwise(["", *words])]
+    names = (name for name in environment if name.startswith("K3S_"))
+    variables = {name: "********" if name in _MASKED else environment[name] for name in names}
+    return {"k3s.io/node-args": json.dumps(masked), "k3s.io/node-env": json.dumps(variables)}
 
 
 def _command_line(arguments: Sequence[str]) -> _Settings:

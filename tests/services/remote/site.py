@@ -25,6 +25,8 @@ FAKE_K3S = f"env STANDIN_PROMOTE_INTERVAL_S=0.5 {sys.executable} -m simulations.
 _SET_UP = """set -e
 get='apt-get --quiet=2 install --yes --no-install-recommends openssh-server sudo'
 $get || { apt-get --quiet=2 update && $get; }
+# In these containers logind holds a login up while it stops the last one's user manager.
+sed -i /pam_systemd/d /etc/pam.d/common-session
 rm -rf /root/.ssh /root/.kube
 ssh-keygen -q -N '' -t ed25519 -f /root/.ssh/id_ed25519
 cp /root/.ssh/id_ed25519.pub /root/.ssh/authorized_keys
