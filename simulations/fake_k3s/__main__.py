@@ -22,6 +22,10 @@ def main(argv: Sequence[str]) -> int:
     if not argv or argv[0] in {"--help", "-h", "help"}:
         sys.stdout.write(_USAGE)
         return 0
+    if argv[0] == "kubectl":
+        from simulations.fake_k3s import kubectl  # noqa: PLC0415
+
+        kubectl.main(argv[1:])  # It exits.
     try:
         options = parse(argv, os.environ)
         # Imported here: `--version` and usage errors need no TLS and no certificates.

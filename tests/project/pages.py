@@ -45,6 +45,8 @@ OTHER_PROGRAMS = {
 """Commands other than meshd in the docs, each with the reason why the lab does not run it."""
 
 NOT_TYPED = {
+    "adopt": "needs systemd: tests/services/adoption types it",
+    "release": "needs systemd: tests/services/adoption types it",
     "deploy": "needs SSH: tests/services/remote/test_deploy.py types it",
     "status --via": "needs SSH: tests/services/test_tutorial.py types it",
     "backup": "needs SSH: tests/services/remote/test_restore.py types it",
