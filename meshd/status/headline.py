@@ -239,6 +239,9 @@ def _formed(status: Status, nodes: Sequence[PeerStatus], gone: Sequence[PeerStat
             works += "".join(f" {text}" for text in _further_restarts(status))
         return msgspec.structs.replace(first, detail=first.detail or works)
     here, wanted = seats - sum(one.removed for one in servers), status.cluster.control_plane_wanted
+    if wanted and here < wanted and status.genesis.unadopted:
+        title = f"meshd has adopted {here} of {wanted} servers."
+        return _wait(title, "The cluster works. Adopt the others, so that meshd can repair it.")
     if wanted and here < wanted:
         title = f"There {'is' if here == 1 else 'are'} {here} of {wanted} servers."
         return _wait(title, f"The cluster works. It {room}.")

@@ -145,10 +145,7 @@ def _begin_adoption(
     """Check all hosts, adopt the first server and save its file; return whether that was done."""
     draft = _new_file(path, 1, {"vip": vip, "name": None, "k3s": None})
     hosts = _probe(names, draft)
-    first = min(
-        hosts,
-        key=lambda o: (o.has_foreign_k3s or not o.has_decided, not o.has_decided, not o.was_server),
-    )
+    first = max(hosts, key=_rank_as_first)
     if first.has_foreign_k3s or not first.has_decided:
         target = Target(file=draft, is_new=True, packages=find_packages(packages), adopts=True)
         _print_plan(changes := plan_changes(hosts, target), target)
@@ -167,6 +164,12 @@ def _begin_adoption(
     if not dry_run:
         write_new_config(file.text, path)
     return not dry_run
+
+
+def _rank_as_first(host: Host) -> tuple[bool, ...]:
+    """Prefer the host that has begun. One that began an earlier adoption may be a worker by now."""
+    has_begun = host.has_decided and not host.has_foreign_k3s
+    return has_begun, host.has_etcd, host.was_server, host.has_decided
 
 
 def _run(job: Callable[[], Awaitable[T]]) -> T:

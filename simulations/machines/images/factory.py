@@ -25,7 +25,7 @@ _NO_CLOUD = {
     # No other source, so that it asks no metadata service. The image has its own network, and no
     # partition table or locales.
     "etc/cloud/cloud.cfg.d/99-image.cfg": (
-        "datasource_list: [NoCloud]\nnetwork: {config: disabled}\nlocale: false\n"
+        "datasource_list: [NoCloud]\nnetwork: {config: disabled}\nlocale: C.UTF-8\n"
         "growpart: {mode: 'off'}\nresize_rootfs: false\napt: {preserve_sources_list: true}\n"
     )
 }

@@ -105,4 +105,4 @@ def print_remaining(paths: K3sPaths, node: RunningNode, file: Path | None) -> No
     left = [o.name for o in nodes if o.is_ready and not o.is_under_meshd and o.name != node.name]
     if left and file:
         command = f"meshd adopt --config {shlex.quote(file.name)}"
-        click.echo(cell(f"left: {join_names(left)}. Copy {file} there, and run `{command}`"))
+        click.echo(cell(f"left: {join_names(left)}. Copy {file.name} there, and run `{command}`"))
