@@ -12,7 +12,7 @@ from msgspec import structs
 from meshd.config.load import validate_sources
 from meshd.config.parse.diagnostics import Misconfigured
 from meshd.config.schema.json_schema import MODELINE, SCHEMA_FILE_NAME, json_schema
-from meshd.config.sources.files import HEADERS, read_text
+from meshd.config.sources.files import HEADERS, MESHD_CONFIG_DIR, read_text
 from meshd.config.token import encode_token, new_token, parse_token
 from meshd.errors import ConfigError, UsageError
 
@@ -90,7 +90,7 @@ def render_user_data(config: str) -> str:
     """Return cloud-init user data that installs a cloud-config."""
     block = "".join(f"      {line}\n" for line in config.splitlines())
     return (
-        f"{HEADERS[0]}\nwrite_files:\n  - path: /etc/meshd/config.d/meshd.yaml\n"
+        f"{HEADERS[0]}\nwrite_files:\n  - path: {MESHD_CONFIG_DIR}/meshd.yaml\n"
         f'    permissions: "0600"\n    content: |2\n{block}'
     )
 

@@ -20,7 +20,7 @@ from meshd.domain.k3s_flags import Pairs, shared_part
 from meshd.domain.k3s_versions import minor_of
 from meshd.domain.records import Facts
 from meshd.node.directory import Directory, Known
-from meshd.node.names import name_suffix
+from meshd.node.membership.names import name_suffix
 from roles import NO_LEASE, ClusterPlan, GenesisState, RoleWish, Seat
 from roles.membership.seats import Succession
 

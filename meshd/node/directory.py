@@ -27,7 +27,7 @@ from meshd.domain.records import (
     PortsRecord,
     RelayPath,
 )
-from meshd.node.names import without_suffix
+from meshd.node.membership.names import without_suffix
 from roles import Candidate, ClusterPlan, RoleWish, Seat
 from roles.plan import Location
 

@@ -22,7 +22,7 @@ from ledger import NodeId, Signer
 from meshd.domain.crypto.kdf import derive
 from meshd.errors import MeshdError, rejoin_fix
 from meshd.host.files import sync_directory, unused_path, write_atomic
-from meshd.node.names import without_suffix
+from meshd.node.membership.names import without_suffix
 
 # Values that firmware reports when the vendor set none; compared in lower case.
 PLACEHOLDERS = frozenset(

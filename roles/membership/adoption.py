@@ -1,6 +1,6 @@
 """The membership rule for servers that were in etcd before meshd came. Pure.
 
-Invariant: while one of them has no seat, etcd's membership does not change, because meshd knows
+Invariant: until meshd runs each of them, etcd's membership does not change, because meshd knows
 only a part of the servers. A seat makes that server restart its k3s, so one is given at a time.
 """
 
@@ -26,6 +26,10 @@ def seat_adopted(view: RepairView) -> Iterator[RepairStep | Wait]:
     """Seat the next server that waits for its adoption; yield nothing if none is left."""
     adoption, seated = view.adoption, {seat.node_name for seat in view.seats}
     left = [o for o in view.members if o.name in adoption.unadopted and o.name not in seated]
+    members = {one.name for one in view.members}
+    for seat in view.seats:
+        if seat.node in adoption.standby and seat.node_name in members:
+            yield Wait(f"the adoption of {seat.node_name}", fix=_FIX)
     if not left:
         return
     if view.state.target < len(view.members):

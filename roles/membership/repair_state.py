@@ -202,6 +202,7 @@ class AdoptionView:
 
     unadopted: Collection[str] = ()  # Names of Nodes whose k3s runs under another service.
     arriving: Collection[NodeId] = ()  # Those of them that are reachable, and wait for their turn.
+    standby: Collection[NodeId] = ()  # Machines that still wait for their takeover, seated or not.
     adopted: Collection[NodeId] = ()  # Machines whose k3s is ready under meshd.
     ready: Collection[str] = ()  # Names of the Ready Nodes.
 

@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
+import roles.membership.adoption
+import roles.membership.repair
 from meshd.domain.events import DesiredState
 from meshd.k3s.reconcile.adoption import take_over
 from meshd.k3s.reconcile.rules import RULES
@@ -13,7 +15,6 @@ from meshd.k3s.reconcile.steps import Actions, Refused, RetireService
 from meshd.node import desired_state
 from meshd.node.membership import adoption as decision
 from meshd.node.membership import reset
-from roles.membership import adoption, repair
 from simulations.adoption.world import run_seed
 from simulations.model.machine import Peer, PeerStart, Strategy
 from simulations.model.runs import MESHD, start_node
@@ -59,7 +60,7 @@ MUTANTS = {
         MESHD, rules=[_keeping_service if one is take_over else one for one in RULES]
     ),
     "A4: no wait for the seat": _takeover_with(_ignoring_seat),
-    "A5: repair goes on": _patched((repair, "seat_adopted", lambda _: ())),
+    "A5: repair goes on": _patched((roles.membership.repair, "seat_adopted", lambda _: ())),
     "A5: a reset is allowed": _patched((reset, "refuse_unadopted", lambda *_: None)),
     "A5: DONE names one voter": _patched(
         (
@@ -71,7 +72,7 @@ MUTANTS = {
     "A6: half a copy counts": _patched((DiskState, "is_half_converted", False)),
     "A7: the CA is not compared": _takeover_with(_ignoring_ca),
     "A8: no turns": _patched(
-        (adoption, "wait_for_servers", lambda _: ()),
+        (roles.membership.adoption, "wait_for_servers", lambda _: ()),
         (desired_state, "_awaits_turn", lambda *_: False),
     ),
 }

@@ -19,7 +19,7 @@ from meshd.k3s.reconcile.state import AdoptedNode
 from meshd.k3s.reconcile.steps import RejectAdoption, Step, TakeOver
 from meshd.node import Node
 from meshd.node.membership import adoption, reset
-from roles.readiness import K3sReading
+from roles import K3sReading
 from simulations.adoption.k3s import OldK3s
 from simulations.model.checkers import Violation
 from simulations.model.machine import NETWORK_ID, Machine, Strategy

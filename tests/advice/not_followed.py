@@ -34,6 +34,10 @@ ELSEWHERE = {
     "tests/k3s/monitor/cluster/test_probes.py": "MESH-5050 MESH-5052",
     "tests/daemon/tasks/test_hosts_file.py": "MESH-3345",
     "tests/health/network/test_network_probes.py": "MESH-3380 MESH-3381 MESH-3382 MESH-3385",
+    "tests/services/adoption/test_adopt.py": "MESH-5044 MESH-5046 MESH-5048 MESH-5049 MESH-7135",
+    "tests/services/remote/test_restore.py": "MESH-7134",
+    "tests/k3s/apply/adoption/test_checks.py": "MESH-5045",
+    "tests/cli/diagnose/test_logs.py": "MESH-7020",
     "tests/daemon/handlers/test_tokens.py": "MESH-1076 MESH-4056",
 }
 """Codes for which a test in the named file, usually in the lab, causes the error and fixes it."""

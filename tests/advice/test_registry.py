@@ -8,16 +8,18 @@ import re
 from collections.abc import Iterator
 from importlib import import_module
 
+from meshd.cli import main
 from meshd.cli.cluster.explain import load_catalogue
 from tests.advice import scenes
 from tests.advice.not_followed import AT_MOST, ELSEWHERE, NOT_FOLLOWED
 from tests.advice.registry import FOLLOWED
-from tests.project.test_advice import ROOT, _text
+from tests.project.test_advice import ROOT, _text, texts
 
 NAMES = re.compile(
     r"`[^`]+`|(?<![\w-])--[a-z]|\b(?:p2p|k3s|k3s-agent|kubevip)\.[a-z]|MESHD_[A-Z]"
     r"|(?<![\w.:}])/(?:dev|etc|oem|proc|run|usr|var)\b"
 )
+PAGE = re.compile(r"`meshd manual ([\w/-]+)`")  # Further reading, not a step of the fix.
 CODE = re.compile(r"MESH-\d{4}")
 
 
@@ -42,7 +44,7 @@ def test_each_fix_that_names_something_is_followed() -> None:
     elsewhere = {code: file for file, codes in ELSEWHERE.items() for code in codes.split()}
     for code, file in elsewhere.items():
         assert code in (ROOT / file).read_text(encoding="utf-8"), f"{file} no longer names {code}"
-    naming = {code for code, fix in fixes() if NAMES.search(fix)}
+    naming = {code for code, fix in fixes() if NAMES.search(PAGE.sub("", fix))}
     assert len(naming) > 140
     missing = sorted(naming - FOLLOWED.keys() - elsewhere.keys() - excused.keys())
     assert missing == [], (
@@ -53,3 +55,11 @@ def test_each_fix_that_names_something_is_followed() -> None:
     assert both == [], "they are followed: take them out of tests/advice/not_followed.py"
     assert len(excused) <= AT_MOST, "the list in tests/advice/not_followed.py may only shrink"
     assert excused.keys() <= load_catalogue().keys()
+
+
+def test_each_page_that_a_message_names_is_printed(capsys) -> None:
+    pages = {page for _, text in texts() for page in PAGE.findall(text)}
+    assert len(pages) > 8
+    for page in pages:
+        assert main(["manual", page]) == 0, page
+        assert "# " in capsys.readouterr().out

@@ -16,6 +16,7 @@ Json = dict[str, Any]
 
 _NODE: Json = {
     **dict.fromkeys(("relay", "waiting_for", "hostname", "replaced_by")),
+    "restart_pending": False,
     **dict.fromkeys(("removed", "was_server", "lan", "since_before", "barred"), False),
     "k3s_unseen": False,
     "api_ready": False,
@@ -52,6 +53,7 @@ FORMED: Json = {
         "waiting_on": [],
     },
     "genesis": {
+        "unadopted": [],
         "phase": "formed",
         "generation": 1,
         "cluster_id": "00112233445566778899aabbccddeeff",
@@ -155,6 +157,7 @@ WAITING: Json = {
         "waiting_for": "2 of 3 voters seen (n1, n2): one more machine must be reachable",
     },
     "genesis": {
+        "unadopted": [],
         "phase": "discovering",
         "generation": 1,
         "cluster_id": None,

@@ -18,6 +18,9 @@ from tests.cli.fake_daemon import RESIZING, FakeDaemon
 from tests.cli.test_examples import COMMANDS, run
 
 PROMPTING = {
+    "meshd adopt",
+    "meshd deploy",
+    "meshd release",
     "meshd reset",
     "meshd down",
     "meshd node remove",
@@ -30,7 +33,7 @@ PROMPTING = {
 }
 """Commands that stop k3s, demote a server, or delete a cluster's history."""
 
-TYPES_THE_ID = {"meshd bootstrap reset"}
+TYPES_THE_ID = {"meshd bootstrap reset", "meshd restore"}
 
 CHANGES_NOTHING_FOR_LONG = {
     "meshd admin-key new": "writes new files only",
@@ -174,8 +177,7 @@ def test_nothing_destructive_is_suggested(
     ("word", "instead"),
     [
         ("restart", "run `systemctl restart meshd`; k3s keeps running"),
-        ("logs", "see `journalctl -u meshd`"),
-        ("uninstall", "docs/how-to/replace-a-machine.md"),
+        ("uninstall", "`meshd manual replace-a-machine`"),
     ],
 )
 def test_a_subcommand_of_another_tool_gets_a_hint_on_the_equivalent(

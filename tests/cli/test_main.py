@@ -104,11 +104,11 @@ def test_the_command_starts_fast(tmp_path: Path, daemon: FakeDaemon) -> None:
     assert min(times_s) < 1.5
 
 
-def test_help_lists_every_verb_and_loads_none(meshd: Meshd) -> None:
+def test_help_lists_every_command_but_the_internal_ones(meshd: Meshd) -> None:
     ran = meshd("--help")
     assert ran.code == 0
-    for verb in VERBS:
-        assert f"\n  {verb} " in ran.out
+    hidden = {verb for verb in VERBS if f"\n  {verb} " not in ran.out}
+    assert hidden == {"daemon", "k3s-gate", "k3s-supervisor", "kairos-provider", "pre-shutdown"}
 
 
 @pytest.mark.parametrize("verb", sorted(set(VERBS) - {"demo"}))

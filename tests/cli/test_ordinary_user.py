@@ -27,6 +27,7 @@ COMMANDS_OF_ALL = [
     for path, command in COMMANDS.items()
     if not isinstance(command, click.Group)
     and "demo" not in path
+    and path != "meshd deploy"  # It acts on other machines.
     and path not in {"meshd k3s-gate", "meshd kairos-provider", "meshd fleet serve"}
 ]
 """Omits the lab (a separate program), service-only commands and the long-running fleet server."""
@@ -34,7 +35,7 @@ COMMANDS_OF_ALL = [
 FOR_EVERYBODY = {
     *("meshd admin-key new", "meshd admin-key show", "meshd bundle", "meshd completion"),
     *("meshd config", "meshd explain MESH", "meshd token"),
-    *("meshd version", "meshd daemon", "meshd fleet"),
+    *("meshd version", "meshd daemon", "meshd fleet", "meshd manual"),
 }
 """Commands that need no root access. The daemon can run in any user's directories, too."""
 

@@ -18,3 +18,8 @@ def test_no_seed_breaks_a_rule() -> None:
 @pytest.mark.parametrize("name", MUTANTS)
 def test_the_mutant_is_caught(name: str) -> None:
     assert catch(name, range(LATE.get(name, 0), 500)) is not None
+
+
+@pytest.mark.parametrize("seed", [208, 1829])
+def test_a_seated_server_counts_as_unadopted_until_its_takeover(seed: int) -> None:
+    assert run_seed(seed) is None

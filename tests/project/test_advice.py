@@ -45,7 +45,11 @@ _HARMLESS = (
     # The help of `meshd bootstrap reset`, which shows what would be lost and asks first.
     "Restore a k3s etcd snapshot on this machine, given",
     "With --from-snapshot: restore even",
+    # A restore refuses a machine that has data, and a cluster that answers.
+    "meshd deploy root@n1 ",
+    "warning: a lost machine's Node remains",
     # These describe an operation, and advise nothing.
+    "restore of cluster {} on {}:",
     "rejoining    {}: their databases are moved aside",
     "{} will be revoked. ",
     "a day to pass: servers were moved",

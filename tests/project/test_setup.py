@@ -82,10 +82,9 @@ root = pathlib.Path(sys.argv[1])
 build.install_system_files(tree, root)"""
 
 
-def test_the_package_has_the_pages_where_the_help_says(tmp_path: Path) -> None:
+def test_the_package_has_the_manual(tmp_path: Path) -> None:
     subprocess.run([sys.executable, "-c", LAID, tmp_path], cwd=ROOT / "packaging", check=True)
-    (home,) = re.findall(r"installs them in /(\S+)/\.", str(meshd.help))
-    assert (tmp_path / home / "docs/how-to/upgrade.md").is_file()
+    assert (tmp_path / "usr/lib/meshd/docs/how-to/upgrade.md").is_file()
 
 
 def test_the_package_has_nothing_that_only_tests_need() -> None:

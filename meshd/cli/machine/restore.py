@@ -72,11 +72,12 @@ def restore(
     FILE comes from `meshd backup`. Restore it on one machine only; the others then join as usual.
     Tokens and kubeconfigs keep working. Nothing changes until you type the cluster id.
     """
+    if not dry_run:
+        init_system.require_root()
     manifest, paths = read_manifest(file), K3sPaths()
     click.echo(manifest.describe("this machine"))
     if dry_run:
         return
-    init_system.require_root()
     snapshot = state_dir.absolute() / SNAPSHOT.removeprefix("state/")
     with init_system.disk_errors(), tempfile.TemporaryDirectory() as directory:
         if not (snapshot.exists() and sha256_of(snapshot) == manifest.files[SNAPSHOT]):

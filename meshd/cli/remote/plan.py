@@ -11,7 +11,7 @@ from pathlib import Path
 from meshd.cli.remote.hosts import Host
 from meshd.cli.remote.packages import Package, version_key
 from meshd.config.parse.encoding import decode_text
-from meshd.config.shared_file import SharedFile
+from meshd.config.sources.shared_file import SharedFile
 from meshd.errors import ConfigError, MeshdError
 
 VERSION_MIN = (0, 3)
@@ -162,7 +162,7 @@ def _cluster_obstacles(hosts: Sequence[Host], target: Target) -> Iterator[str]:
     if file.token.network.cluster and not (has_member or target.backup):
         yield (
             f"{file.path} only joins its cluster: name one of that cluster's machines, too. For a "
-            "new cluster, name a new file with --config; for a lost one, use --restore"
+            "new cluster, name a new file with --config; --restore a lost one from a backup"
         )
     most = file.settings.bounds.nodes_max
     if not cluster_root(hosts, target) and 0 < most < len(hosts):

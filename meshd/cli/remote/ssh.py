@@ -17,7 +17,7 @@ SSH_FAILED = 255
 """The exit code with which ssh reports its own failure. Others are the remote command's."""
 NOT_FOUND = 127
 
-BEGIN = "-- output of meshd --"
+BEGIN = "MESHD-OUTPUT-BEGIN"
 """The line before a command's output, which sets it apart from that of the shell's profile."""
 
 _OPTIONS = (

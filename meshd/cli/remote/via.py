@@ -19,6 +19,7 @@ LOCAL = (
 """Commands that need no machine of the cluster, or that only its services run."""
 
 _HELP = f"Run it on HOST, over SSH.  [default: ${VARIABLE}]"
+_WORDS = "meshd.words"
 _Parse = Callable[[click.Context, list[str]], list[str]]
 
 
@@ -31,7 +32,9 @@ def with_via(command: click.Command, path: str) -> click.Command:
             with_via(below, f"{path} {name}")
         return command
     command.params.append(click.Option(["--via"], metavar="USER@HOST", envvar=VARIABLE, help=_HELP))
-    command.parse_args = partial(_parse_or_forward, command.parse_args)  # type: ignore[method-assign]
+    command.parse_args = partial(_keep_words, command.parse_args)  # type: ignore[method-assign]
+    assert command.callback is not None
+    command.callback = partial(_run_or_forward, command.callback)
     return command
 
 
@@ -47,14 +50,18 @@ def is_from_variable(ctx: click.Context) -> bool:
     return ctx.get_parameter_source("via") is ParameterSource.ENVIRONMENT
 
 
-def _parse_or_forward(parse: _Parse, ctx: click.Context, args: list[str]) -> list[str]:
-    rest = parse(ctx, [*args])  # Help and usage errors need no connection.
-    host = ctx.params.pop("via", None)
+def _keep_words(parse: _Parse, ctx: click.Context, args: list[str]) -> list[str]:
+    ctx.meta[_WORDS] = [*args]
+    return parse(ctx, args)
+
+
+def _run_or_forward(run: Callable[..., object], /, via: str = "", **params: object) -> object:
+    ctx = click.get_current_context()
     is_about_here = ctx.command.name == "version" or ctx.params.get("files")
-    if not host or ctx.resilient_parsing or (is_about_here and is_from_variable(ctx)):
-        return rest
+    if not via or (is_about_here and is_from_variable(ctx)):
+        return run(**params)
     if is_from_variable(ctx) and sys.stderr.isatty():  # The variable is easily forgotten.
-        click.echo(f"on {host} (${VARIABLE}):", err=True)
+        click.echo(f"on {via} (${VARIABLE}):", err=True)
     from meshd.cli.remote.forward import forward
 
-    raise click.exceptions.Exit(forward(ctx, host, args))
+    raise click.exceptions.Exit(forward(ctx, via, ctx.meta[_WORDS]))

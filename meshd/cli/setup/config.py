@@ -30,7 +30,7 @@ def config() -> None:
 @config.command(short_help="Show every error in the files.")
 @click.argument("files", nargs=-1, type=click.Path(path_type=Path), metavar="[FILE…]")
 @click.option(
-    "-o", "--format", "--output", "form", type=click.Choice(["text", "json", "yaml", "github"]),
+    "-o", "--output", "--format", "form", type=click.Choice(["text", "json", "yaml", "github"]),
     default="text", show_default=True,
     help="text: FILE:LINE:COL: message. github: workflow annotations.",
 )  # fmt: skip
@@ -167,7 +167,7 @@ def user_data(file: Path) -> None:
 
     Append your own keys, such as `users` or `packages`. The output contains the token.
     """
-    from meshd.config.shared_file import SharedFile
+    from meshd.config.sources.shared_file import SharedFile
     from meshd.config.template import render_user_data
 
     click.echo(render_user_data(SharedFile.read(file).text), nl=False)

@@ -191,6 +191,8 @@ class MembershipController:
         if self.maintain is not None and await self.maintain(api, observation):
             self._is_steady = False
             return self._interval_s / 2
+        if self._desired is not None and self._desired.has_unadopted:
+            return self._interval_s / 5  # An operator is waiting for the next server's turn.
         return 2 * self._interval_s if is_steady else self._interval_s
 
     async def _record_event(self, api: MembershipClient, step: RepairAction) -> bool:

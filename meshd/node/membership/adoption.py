@@ -16,10 +16,9 @@ from ledger import Instant, NodeId, Signer
 from meshd.domain.text import join_names
 from meshd.node.desired_state import DecidedState
 from meshd.node.directory import Directory
+from meshd.node.membership.names import name_suffix
 from meshd.node.membership.repair import outlook_now
-from meshd.node.names import name_suffix
-from roles import Bounds, Candidate, Finding, Genesis, GenesisState, KeepVotes
-from roles.readiness import K3sReading
+from roles import Bounds, Candidate, Finding, Genesis, GenesisState, K3sReading, KeepVotes
 
 BOUNDS = Bounds.bounded(control_plane=1, nodes_max=1)
 

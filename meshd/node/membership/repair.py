@@ -287,6 +287,17 @@ class RepairPlanner:
         wait = step if isinstance(step, Wait) else Wait("")
         self._wait = replace(wait, fix=_with_names(wait.fix, directory))
         self._observed_at = now.at
+        return self._actions_of(step, standing, plan, observation, now)
+
+    def _actions_of(
+        self,
+        step: RepairStep | Wait | None,
+        standing: DecidedState,
+        plan: ClusterPlan,
+        observation: ClusterObservation,
+        now: Moment,
+    ) -> list[RepairAction]:
+        """Return the action that executes a step, as a list of at most one."""
         match step:
             case None | Wait():
                 return []
@@ -299,7 +310,8 @@ class RepairPlanner:
             case SetSeats() | ChangeVip():
                 record = self._sign(standing, plan, step, now)
                 last = read_change(record[1], network_id=self._network_id).digest
-                follows = state.follow(last, revision=known.revision + 1)
+                assert observation.state is not None
+                follows = observation.state.follow(last, revision=standing.succession.revision + 1)
                 allow_lists = allow_list_records(observation.records)
                 changes = [one for one in observation.records if one not in allow_lists]
                 kept = (*allow_lists, *changes[-RECORDS_KEPT:], record)
@@ -401,6 +413,7 @@ def _adoption_view(
     return AdoptionView(
         unadopted={*standing.unadopted, *(facts.node_name for _, facts in waiting)},
         arriving=[node for node, facts in waiting if node in here and facts.may_vote],
+        standby=[node for node, _ in waiting],
         adopted=[one.node for one in directory.here() if one.is_ready and not one.stands_by],
         ready=observation.ready,
     )

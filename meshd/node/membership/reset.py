@@ -26,7 +26,7 @@ from meshd.node.desired_state import (
     is_resetting,
 )
 from meshd.node.directory import Directory
-from meshd.node.names import without_suffix
+from meshd.node.membership.names import without_suffix
 from roles import ClusterPlan, Finding, GenesisState, Seat
 from roles.membership.seats import (
     Records,
@@ -172,7 +172,11 @@ def refuse_unadopted(directory: Directory, standing: DecidedState, dead: Sequenc
     """Refuse while a server that meshd does not run may keep the old cluster alive."""
     alive = {name for one in directory.here() if one.k3s for name in one.k3s.voters}
     alive |= {one.facts.node_name for one in directory.here() if one.facts}
-    if names := [name for name in standing.unadopted if name in alive or name not in dead]:
+    names = [name for name in standing.unadopted if name in alive or name not in dead]
+    waiting = {one.node for one in directory.here() if one.stands_by}
+    if standing.plan is not None:  # A server gets its seat before its takeover.
+        names += [seat.node_name for seat in standing.plan.seats if seat.node in waiting]
+    if names:
         raise MeshdError(
             "MESH-4023",
             f"meshd has not adopted {join_names(names)}, so it cannot stop k3s there",
@@ -317,6 +321,25 @@ def _refusal(what: str, *, fix: str) -> MeshdError:
 SNAPSHOT_NAME_MAX = 100
 
 
+def _own_seat(directory: Directory, standing: DecidedState) -> tuple[ClusterPlan, Seat]:
+    """Return the formed cluster's plan and this server's seat, or refuse the reset."""
+    plan = standing.plan
+    if plan is None or not standing.formed:
+        raise NotPermitted(
+            "MESH-4020",
+            "the cluster has not formed yet, so there is nothing to reset",
+            fix="`meshd explain genesis` shows what it is waiting for; it continues automatically",
+        )
+    own = plan.seat_of(directory.me)
+    if own is None:
+        raise NotPermitted(
+            "MESH-4020",
+            "this machine is not a server, so it has no database",
+            fix=f"run it on one of {directory.names(plan.seats)}",
+        )
+    return plan, own
+
+
 def propose_reset(
     directory: Directory,
     standing: DecidedState,
@@ -337,20 +360,7 @@ def propose_reset(
     Raises:
         MeshdError: the reset is refused.
     """
-    plan = standing.plan
-    if plan is None or not standing.formed:
-        raise NotPermitted(
-            "MESH-4020",
-            "the cluster has not formed yet, so there is nothing to reset",
-            fix="`meshd explain genesis` shows what it is waiting for; it continues automatically",
-        )
-    own = plan.seat_of(directory.me)
-    if own is None:
-        raise NotPermitted(
-            "MESH-4020",
-            "this machine is not a server, so it has no database",
-            fix=f"run it on one of {directory.names(plan.seats)}",
-        )
+    plan, own = _own_seat(directory, standing)
     rivals = conflicting_resets(directory, standing)
     nameable = affected_seats(plan, standing.succession)
     refuse_unadopted(directory, standing, confirm_dead)

@@ -116,7 +116,8 @@ def test_the_reset_that_status_names_after_most_disks_were_wiped_is_granted() ->
     assert "Bring back" not in headline_of(status).detail
     (fix,) = {one.fix for one in status.health if one.code == "MESH-3316"}
     assert f"database of {cluster.name(survivor)}" in fix
-    ((*command, _),) = commands_in(fix)
+    (*command, _), manual = commands_in(fix)
+    assert manual[0] == "manual"
     assert command[:2] == ["bootstrap", "reset"]
     reset = propose_reset(
         node.directory, node.standing, api_answers=False, confirm_dead=command[3::2]

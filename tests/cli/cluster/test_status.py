@@ -90,7 +90,7 @@ def test_the_configured_cluster_name_is_shown(meshd: Meshd, daemon: FakeDaemon) 
     daemon.status = {**FORMED, "network": {**FORMED["network"], "name": "Shop 117,\x1b[31m Leeds"}}
     network = next(one for one in meshd("status").out.splitlines() if one.startswith("cluster"))
     assert network.startswith("cluster  Shop 117,")
-    assert " Leeds (oak-7f3a9c12) " in network
+    assert network.endswith(" Leeds (oak-7f3a9c12)")
     assert "\x1b" not in network
 
 

@@ -180,7 +180,7 @@ def test_a_lost_server_is_reported_with_advice_for_a_permanent_loss(
     assert one.fix == golden
     assert "reset" not in one.fix, "with a majority left a reset would only destroy"
     (two,) = findings(servers=3, lost=2)
-    assert "docs/reference/disaster-recovery.md" in two.fix
+    assert "`meshd manual disaster-recovery`" in two.fix
     assert two.fix == golden
 
 

@@ -55,6 +55,7 @@ def test_the_only_server_is_restored(package: Path) -> None:
     with site_of(2, package, FakeMachine) as site:
         site.type(f"meshd deploy n1 --vip {VIP}")
         lose_all_and_restore(site, site.hosts[:1], "n2")
+        assert VIP in site.hosts[1].check_output("ip address")
 
 
 def test_three_servers_are_restored_after_a_token_rotation(package: Path) -> None:
@@ -65,6 +66,7 @@ def test_three_servers_are_restored_after_a_token_rotation(package: Path) -> Non
         site.laptop.wait_for("meshd token rotate --via n1")
         lose_all_and_restore(site, site.hosts[:3], "n4 n5 n6")
         wait_for_three_servers(site)
+        assert site.status("n6")["genesis"]["epoch"] == 1
 
 
 @needs_k3s

@@ -16,7 +16,7 @@ import msgspec
 import trio
 import yaml
 
-from meshd.config.shared_file import SharedFile
+from meshd.config.sources.shared_file import SharedFile
 from meshd.config.template import render_config
 from meshd.domain.events import Persist
 from meshd.domain.k3s_versions import is_release
@@ -33,8 +33,7 @@ from meshd.k3s.datadir.paths import K3sPaths
 from meshd.node.membership.adoption import BOUNDS, decide_adoption
 from meshd.storage import SqliteStore
 from meshd.storage.identity import new_identity, save_identity, set_state_aside
-from roles import Candidate
-from roles.readiness import K3sReading
+from roles import Candidate, K3sReading
 
 
 class AdoptionDecision(msgspec.Struct, frozen=True):

@@ -127,7 +127,7 @@ def unsupported(node: RunningNode) -> str | None:
     is_default = data_dir.rstrip("/") == DATA_DIR or data_dir.startswith(f"{DATA_DIR}/data/")
     is_ipv6 = any(":" in one for one in node.addresses)
     reasons = (
-        ("datastore-endpoint" in said, "k3s cannot move data from its external database to etcd"),
+        ("datastore-endpoint" in said, "k3s cannot convert its external database to etcd"),
         (any(f"disable-{one}" in said for one in _SPLIT_ROLES), "it runs only a part of a server"),
         ("rootless" in said, "it is rootless"),
         (not is_default, f"its data is in {data_dir}, not in {DATA_DIR}"),

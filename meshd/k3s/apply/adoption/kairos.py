@@ -31,7 +31,7 @@ def retire_provider(record: Adoption, config: bytes) -> Adoption:
         if (rest := without_sections(text)) == text:
             continue
         if not os.access(path, os.W_OK):
-            fix = f"move its cluster settings to {sources.KAIROS_DIR}, with a new image"
+            fix = f"put its cluster settings into {sources.KAIROS_DIR}, with a new image"
             raise Refusal("MESH-5045", f"{path} configures the cluster, and is read-only", fix=fix)
         files[str(path)] = FileContent(rest.encode(), path.stat().st_mode & 0o777)
     files[str(sources.KAIROS_DIR / "meshd.yaml")] = FileContent(config)

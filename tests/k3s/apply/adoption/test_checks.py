@@ -1,4 +1,4 @@
-"""What an adoption reads from a cluster, keeps, and refuses."""
+"""The settings that an adoption reads from a cluster, keeps, or refuses."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from meshd.k3s.apply.adoption.flags import MASKED, RunningNode
 from meshd.k3s.apply.adoption.units import K3sUnit
 from meshd.k3s.datadir import credentials
 from meshd.k3s.datadir.paths import K3sPaths
-from meshd.node.names import without_suffix
+from meshd.node.membership.names import without_suffix
 from roles.membership.repair_state import Member
 
 UNIT = K3sUnit(
