@@ -6,6 +6,7 @@ import json
 import re
 import shlex
 from collections.abc import Sequence
+from pathlib import Path
 
 import pytest
 
@@ -13,6 +14,7 @@ from tests.lab.harness.real_k3s import real_k3s
 from tests.services.machine import Machine
 from tests.services.remote.site import StockMachine
 from tests.services.test_real_k3s import LONG_S
+from tests.services.test_services import write_wrapper
 
 TOKEN = "an old:Password"  # noqa: S105
 UNIT = """[Service]
@@ -27,15 +29,20 @@ WantedBy=multi-user.target
 _K3S = "pgrep --full '(^[^ ]*k3s|[s]imulations.fake_k3s) (server|agent)'"
 
 
+def beside_k3s(name: str) -> Path:
+    """Return a file in the real k3s' directory, or skip the test."""
+    if not (file := real_k3s()["k3s"].with_name(name)).exists():
+        pytest.skip(f"{name} is not beside MESHD_K3S_BIN")
+    return file
+
+
 def install_k3s(machine: Machine, words: str, name: str = "") -> None:
     """Install and start k3s: a real one with its install.sh, the fake one with a unit like it."""
     if isinstance(machine, StockMachine):
-        script = real_k3s()["k3s"].with_name("install.sh")
-        if not script.exists():
-            pytest.skip("k3s' install.sh is not beside MESHD_K3S_BIN")
         variables = f"INSTALL_K3S_SKIP_DOWNLOAD=true K3S_TOKEN={shlex.quote(TOKEN)}"
-        machine.check_output(f"{variables} sh {script} {words}", LONG_S)
+        machine.check_output(f"{variables} sh {beside_k3s('install.sh')} {words}", LONG_S)
         return
+    write_wrapper(machine.root / "usr/local/bin/kubectl", "k3s kubectl")
     name = name or ("k3s" if words.startswith("server") else "k3s-agent")
     unit = machine.root / f"etc/systemd/system/{name}.service"
     unit.write_text(UNIT.format(words))
@@ -55,11 +62,11 @@ def install_cluster(
 
 
 def wait_for_nodes(server: Machine, count: int) -> None:
-    server.wait_for(f"test $(k3s kubectl get nodes | grep -cw Ready) = {count}")
+    server.wait_for(f"test $(kubectl get nodes | grep -cw Ready) = {count}")
 
 
 def get(server: Machine, what: str) -> dict:
-    return json.loads(server.check_output(f"k3s kubectl get {what} -o json"))
+    return json.loads(server.check_output(f"kubectl get {what} -o json"))
 
 
 def services_of_k3s(machine: Machine) -> list[str]:

@@ -34,7 +34,7 @@ def with_cuts(machine: Machine, line: str) -> list[str]:
             machine.cut_power()
             (home / "frozen").unlink()
             machine.boot()
-            machine.wait_for(f"{FROZEN} || k3s kubectl get nodes | grep -w Ready")
+            machine.wait_for(f"{FROZEN} || kubectl get nodes | grep -w Ready")
         assert len(services_of_k3s(machine)) <= 1
 
 

@@ -43,9 +43,9 @@ CONTAINERS = "pgrep --list-name --exact 'httpd|coredns|traefik'"
 
 
 def start_workloads(site: Site, server: Machine, servers: int) -> None:
-    server.check_output(f"k3s kubectl apply -f {DOCS}/tutorials/hello.yaml")
+    server.check_output(f"kubectl apply -f {DOCS}/tutorials/hello.yaml")
     for name in ("hello", "coredns -n kube-system", "traefik -n kube-system"):
-        server.wait_for(f"k3s kubectl rollout status --timeout 1m deployment/{name}")
+        server.wait_for(f"kubectl rollout status --timeout 1m deployment/{name}")
     site.laptop.wait_for("curl -sf -m 2 http://10.88.0.12/")
     (server.root / "root/writer").write_text(WRITER)
     server.check_output(f"systemd-run --unit writer sh /root/writer {servers}")
@@ -97,13 +97,13 @@ def test_three_servers_are_adopted_lose_one_and_are_released(package: Path) -> N
         first.cut_power()
         second.wait_for("meshd status | grep -E '^m5 +server +alive.*ready'")
         site.type("meshd wait --for ready --via n2; meshd events --via n2 | tail -n 25")
-        second.wait_for("k3s kubectl rollout status --timeout 1m deployment/hello")
+        second.wait_for("kubectl rollout status --timeout 1m deployment/hello")
         with undisturbed(site, "the release"):
             for name in ("n4", "n5", "n3", "n2"):
                 site.type(f"meshd release --via {name}")
         assert [*map(services_of_k3s, site.hosts[1:])] == [["k3s"], ["k3s"], ["k3s-agent"], ["k3s"]]
         assert get(new, "namespace kube-system")["metadata"]["uid"] == uid
-        assert "/meshd" not in new.check_output("k3s kubectl get cm,lease -n kube-system -o name")
+        assert "/meshd" not in new.check_output("kubectl get cm,lease -n kube-system -o name")
         check_writes(second)
 
 

@@ -152,6 +152,8 @@ def test_a_service_is_refused_unless_its_restart_changes_nothing_else(paths) -> 
     assert code(UNIT) == "MESH-5044"
     assert code(replace(running, ends_containers=True)) == "MESH-5045"
     assert code(running, Path("/bin/true")) == "MESH-5045"
+    (link := paths.data_dir / "link").symlink_to("/bin/sh")
+    assert local.running_unit([running], paths, link) is running
     (new := paths.data_dir / "k3s").touch()
     assert code(replace(running, argv=(str(new), "server")), new) == "MESH-5047"
     paths.config.write_text("debug: true\n")
