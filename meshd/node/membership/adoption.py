@@ -57,7 +57,9 @@ def adoption_findings(directory: Directory, standing: DecidedState) -> Iterator[
     """Yield a warning that names the machines whose k3s still runs under its own service."""
     servers = [seat.node for seat in standing.plan.seats] if standing.plan else []
     outlook = outlook_now(directory, servers)
-    if left := outlook.unadopted if outlook else standing.unadopted:
+    done = {one.facts.node_name for one in directory if one.facts and not one.stands_by}
+    # The controller's list is some seconds old.
+    if left := [o for o in outlook.unadopted if o not in done] if outlook else standing.unadopted:
         text = f"meshd has yet to adopt {join_names(left)}"
         yield Finding(code="MESH-5049", severity="warning", text=text)
 

@@ -21,7 +21,7 @@ def freeze(event, arguments):
         if path.endswith(".new") or not FILES.search(path):
             return
         stage = Path(arguments[0]).read_text()[:20] if path.endswith("adoption.json") else ""
-        step = f"{event} {path} {stage}"
+        step = re.sub(r"-\d+/", "/", f"{event} {path} {stage}")  # Each try numbers its directory.
     else:
         return
     if step not in SEEN.read_text().splitlines():

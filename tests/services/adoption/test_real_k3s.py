@@ -117,7 +117,7 @@ def test_sqlite_becomes_three_servers_although_its_conversion_is_cut_off(package
         uid = get(server, "namespace kube-system")["metadata"]["uid"]
         assert "MESH-5044" in site.type(f"meshd deploy --adopt n1 n2 --vip {VIP}", 1)
         (server.root / "root/cut").write_text(
-            "cd /var/lib/meshd/k3s\n"
+            "until cd /var/lib/meshd/k3s 2>/dev/null; do sleep 0.1; done\n"
             "until grep -qs 'Migrating etcd key' k3s.log; do sleep 0.02; done\n"
             "kill -KILL $(grep -o '\"pid\": [0-9]*' running.json | cut -d ' ' -f 2)\n"
         )
