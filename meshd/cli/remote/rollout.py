@@ -41,7 +41,7 @@ class Rollout:
         foreign = [one for one in self.changes if one.host.has_foreign_k3s]
         await run_all(partial(self._install, one) for one in foreign)
         # The servers take turns by themselves. None is cancelled: each undoes its own failure.
-        adopt = ("run", "adopt", "--config=meshd.yaml", *self._timeout)
+        adopt = ("run", "adopt", "--by-deploy", "--config=meshd.yaml", *self._timeout)
         await run_all((partial(self._do, one.host, *adopt) for one in foreign), cancels=False)
         rest = [o for o in self.changes if o.host is not restores_on and o not in foreign]
         members = [one for one in rest if one.host.root]
@@ -70,9 +70,8 @@ class Rollout:
     async def begin_adoption(self, first: Host, options: Sequence[str]) -> None:
         """Adopt the first server, which writes the cluster's file."""
         self._say(first, "adopting k3s")
-        await self._do(
-            first, "run", "adopt", "--new=meshd.yaml", "--yes", *options, *self._timeout, quiet=True
-        )
+        adopt = ("run", "adopt", "--by-deploy", "--new=meshd.yaml", "--yes")
+        await self._do(first, *adopt, *options, *self._timeout, quiet=True)
         await self._do(first, "finish")
 
     async def _update(self, members: Sequence[Change]) -> None:

@@ -95,6 +95,7 @@ def test_three_servers_are_adopted_lose_one_and_are_released(package: Path) -> N
         site.edit("failover_after: off", "repair_after: 40s")
         site.type("meshd deploy n1 n2 n3 n4 n5 --timeout 15m")
         first.cut_power()
+        second.wait_for("kubectl get events | grep 'PodsEvicted.*node/m1'")
         second.wait_for("meshd status | grep -E '^m5 +server +alive.*ready'")
         site.type("meshd wait --for ready --via n2; meshd events --via n2 | tail -n 25")
         second.wait_for("kubectl rollout status --timeout 1m deployment/hello")

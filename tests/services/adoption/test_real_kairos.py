@@ -25,11 +25,10 @@ kubevip: {{eip: {vip}, interface: lan}}
 p2p:
   network_token: {token}
   disable_dht: true
-  role: {role}
+  minimum_nodes: 4
   vpn: {{create: false, use: false}}
   auto: {{enable: true, ha: {{enable: true, master_nodes: 2}}}}
 """
-ROLES = ("master/clusterinit", "master/ha", "master/ha", "worker")
 OLD_DAEMONS = "pgrep 'edgevpn|agent-provider'"
 
 
@@ -38,25 +37,26 @@ def form_with_kairos(site: Site) -> str:
     token = site.laptop.check_output(f"{beside_k3s('edgevpn')} -g -b")
     skip = "INSTALL_K3S_SKIP_DOWNLOAD=true INSTALL_K3S_SKIP_ENABLE=true"
     installer = f"{skip} sh {beside_k3s('install.sh')}"
-    for one, role in zip(site.hosts, ROLES, strict=True):
+    for one in site.hosts:
         one.check_output(
             "mkdir -p /oem /system/providers /etc/sysconfig; touch /etc/kairos-release"
         )
         for name in PROGRAMS:
             (one.root / name).symlink_to(beside_k3s(Path(name).name))
         one.check_output(f"{installer} && {installer} agent")
-        (one.root / "oem/90_custom.yaml").write_text(CONFIG.format(vip=VIP, token=token, role=role))
+        (one.root / "oem/90_custom.yaml").write_text(CONFIG.format(vip=VIP, token=token))
         (one.root / "etc/systemd/system/kairos-agent.service").write_text(AGENT)
         one.check_output("systemctl enable --now kairos-agent")
     for one in site.hosts:
         one.wait_for("test -e /usr/local/.kairos/deployed")
-    wait_for_nodes(site.hosts[0], len(ROLES))
     return token
 
 
 def test_a_kairos_cluster_is_adopted_rebooted_and_released(package: Path) -> None:
     with site_of(4, package, StockMachine) as site:
-        token, (first, _, third, worker) = form_with_kairos(site), site.hosts
+        token = form_with_kairos(site)
+        first, _, third, worker = hosts = sorted(site.hosts, key=services_of_k3s)
+        wait_for_nodes(first, 4)
         start_workloads(site, first, 3)
         identity = "kubectl get nodes -o custom-columns=:.metadata.name,:.metadata.uid"
         nodes, config = first.check_output(identity), first.check_output("cat /oem/*")
@@ -68,13 +68,13 @@ def test_a_kairos_cluster_is_adopted_rebooted_and_released(package: Path) -> Non
             one.wait_for("meshd wait --for ready --timeout 10s")
             assert services_of_k3s(one) == ["meshd-k3s"]
             assert not one.run(f"{OLD_DAEMONS}; grep -rlF {token} /oem").stdout
-        site.type("meshd status --via n1; kubectl get nodes; cat meshd.yaml | grep -v token")
+        site.type("meshd status --via n1; grep -v token meshd.yaml")
         site.laptop.wait_for(f"curl -sfk -m 2 https://{VIP}:6443/ping")
 
-        for name in ("n4", "n3", "n2", "n1"):
-            site.type(f"meshd release --via {name}")
+        for one in reversed(hosts):
+            site.type(f"meshd release --via n{site.hosts.index(one) + 1}")
         reboot(third, worker)
-        for one, service in zip(site.hosts, ("k3s", "k3s", "k3s", "k3s-agent"), strict=True):
+        for one, service in zip(hosts, ("k3s", "k3s", "k3s", "k3s-agent"), strict=True):
             one.wait_for(f"systemctl is-active {service} && pgrep agent-provider")
             assert services_of_k3s(one) == [service]
         assert (first.check_output(identity), first.check_output("cat /oem/*")) == (nodes, config)

@@ -53,6 +53,7 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option("--timeout", "timeout_s", type=duration, default="5m", show_default=True,
     help="If k3s is not ready this long after its restart, give it back to its old service.",
 )  # fmt: skip
+@click.option("--by-deploy", is_flag=True, hidden=True)
 @yes_option
 @state_dir_option
 @run_dir_option
@@ -65,6 +66,7 @@ def adopt(
     state_dir: Path,
     run_dir: Path,
     dry_run: bool,
+    by_deploy: bool,
     yes: bool,
 ) -> None:
     """Take over the k3s that runs on this machine. Its pods keep running.
@@ -87,6 +89,8 @@ def adopt(
                 follow_takeover(state_dir, run_dir, timeout_s, may_undo=False)
             return
         machine = _inspect(paths, state_dir, run_dir, waits=bool(config) and not dry_run)
+        converts = machine.cluster and not machine.cluster.members
+        before = trio.run(risks.read_contents, paths) if converts else None
         if config is not None:
             machine.join(SharedFile.read(config), dry_run=dry_run)
         elif new or (machine.cluster and not machine.cluster.claim):
@@ -96,9 +100,9 @@ def adopt(
         if dry_run:
             return
         follow_takeover(state_dir, run_dir, timeout_s, may_undo=True)
-        print_remaining(paths, machine.node, new or config)
-        if machine.cluster and not machine.cluster.members:
-            _print_after_conversion(paths)
+        print_remaining(paths, machine.node, None if by_deploy else new or config)
+        if before is not None:
+            _print_after_conversion(paths, before)
 
 
 def _require_adopted_here(record: Adoption | None, state_dir: Path, new: Path | None) -> None:
@@ -107,11 +111,11 @@ def _require_adopted_here(record: Adoption | None, state_dir: Path, new: Path | 
         raise Refusal("MESH-5044", what, fix="other machines need the file that it has")
 
 
-def _print_after_conversion(paths: K3sPaths) -> None:
+def _print_after_conversion(paths: K3sPaths, before: risks.Contents) -> None:
     click.echo(f"a copy of the old database is in {aside_dir(paths, switch.SQLITE_COPY)}")
-    if names := ", ".join(retry(partial(trio.run, risks.read_contents, paths)).api_clients):
+    if names := ", ".join(before.api_clients):
         click.echo(cell(f"restart these, or they may miss changes in the API: {names}"))
-    click.echo("adopt any workers now. With three machines: `meshd roles set --control-plane 3`")
+    click.echo("once meshd runs three machines: `meshd roles set --control-plane 3`")
 
 
 def _inspect(paths: K3sPaths, state_dir: Path, run_dir: Path, *, waits: bool) -> _Machine:

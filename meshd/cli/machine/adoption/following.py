@@ -99,10 +99,12 @@ def give_back(state_dir: Path, paths: K3sPaths, record: Adoption) -> None:
 
 
 def print_remaining(paths: K3sPaths, node: RunningNode, file: Path | None) -> None:
-    """Say that this machine is adopted; on a server, also which others are not."""
+    """Say that this machine is adopted; on a server, also which others need `file`."""
     click.echo(cell(f"adopted: meshd runs k3s on {node.name}"))
-    nodes = retry(partial(trio.run, survey.read_survey, paths)).nodes if node.is_server else ()
+    if file is None or not node.is_server:
+        return
+    nodes = retry(partial(trio.run, survey.read_survey, paths)).nodes
     left = [o.name for o in nodes if o.is_ready and not o.is_under_meshd and o.name != node.name]
-    if left and file:
+    if left:
         command = f"meshd adopt --config {shlex.quote(file.name)}"
         click.echo(cell(f"left: {join_names(left)}. Copy {file.name} there, and run `{command}`"))
