@@ -2,7 +2,7 @@
 
 The token holds the network's identity (id, secret, key epoch), the bearer's permissions
 (capability) and the size limits (bounds), so that every machine computes the same quorum.
-`meshd.config.edgevpn` parses the EdgeVPN tokens that Kairos uses.
+`meshd.config.schema.edgevpn` parses the EdgeVPN tokens that Kairos uses.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from ipaddress import IPv4Address, IPv6Address
 from typing import Literal
 
 from ledger import node_id_of, public_key_of
-from meshd.config.edgevpn import read_edgevpn_token
+from meshd.config.schema.edgevpn import read_edgevpn_token
 from meshd.config.schema.keys import Capability, Network
 from meshd.domain.crypto import codex32 as checksum
 from meshd.domain.crypto.kdf import WORDS, network_id_from

@@ -18,9 +18,9 @@ from ledger import Instant, NodeId
 from meshd.domain.events import AllowedNodes, DesiredState, Retire
 from meshd.domain.k3s_flags import Pairs, shared_part
 from meshd.domain.k3s_versions import minor_of
+from meshd.domain.names import name_suffix
 from meshd.domain.records import Facts
 from meshd.node.directory import Directory, Known
-from meshd.node.membership.names import name_suffix
 from roles import NO_LEASE, ClusterPlan, GenesisState, RoleWish, Seat
 from roles.membership.seats import Succession
 

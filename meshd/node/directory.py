@@ -13,6 +13,7 @@ from dataclasses import dataclass, field, replace
 
 from ledger import Instant, Moment, NodeId
 from meshd.domain.maintenance import MaintenanceRecord
+from meshd.domain.names import without_suffix
 from meshd.domain.records import (
     ChecksRecord,
     CountedVoters,
@@ -27,7 +28,6 @@ from meshd.domain.records import (
     PortsRecord,
     RelayPath,
 )
-from meshd.node.membership.names import without_suffix
 from roles import Candidate, ClusterPlan, RoleWish, Seat
 from roles.plan import Location
 

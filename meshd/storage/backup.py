@@ -18,7 +18,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.domain.text import join_names
 from meshd.domain.times import format_utc
 from meshd.errors import MeshdError, UsageError, error_text, printable

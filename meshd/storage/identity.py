@@ -20,9 +20,9 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from ledger import NodeId, Signer
 from meshd.domain.crypto.kdf import derive
+from meshd.domain.names import without_suffix
 from meshd.errors import MeshdError, rejoin_fix
 from meshd.host.files import sync_directory, unused_path, write_atomic
-from meshd.node.membership.names import without_suffix
 
 # Values that firmware reports when the vendor set none; compared in lower case.
 PLACEHOLDERS = frozenset(

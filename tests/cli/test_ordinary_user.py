@@ -36,6 +36,7 @@ FOR_EVERYBODY = {
     *("meshd admin-key new", "meshd admin-key show", "meshd bundle", "meshd completion"),
     *("meshd config", "meshd explain MESH", "meshd token"),
     *("meshd version", "meshd daemon", "meshd fleet", "meshd manual"),
+    "meshd restore backup.zip --dry-run",
 }
 """Commands that need no root access. The daemon can run in any user's directories, too."""
 

@@ -24,7 +24,7 @@ _DESTRUCTIVE = {
         "--all",
         "--allow-removed-apis",
     ),
-    *("adopt", "release", "--adopt"),
+    *("adopt", "deploy", "release", "--adopt"),
     *("--all-but", "--cluster-id", "--confirm-dead", "--dead", "--disks-kept", "--erase"),
     *("--force", "--from-snapshot", "--k3s", "--readdress", "--roll-back", "--yes"),
 }

@@ -21,7 +21,7 @@ from meshd.cli.options import state_dir_option
 from meshd.cli.output import config_option, hint, output_file, run_dir_option
 from meshd.config.load import read_configuration
 from meshd.config.redact import interpreted_values
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.domain.k3s_versions import bare_version, is_release
 from meshd.errors import MeshdError, NotPermitted
 from meshd.k3s.client.kubernetes import local_api

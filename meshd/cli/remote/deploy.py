@@ -31,7 +31,7 @@ from meshd.cli.remote.packages import find_packages
 from meshd.cli.remote.plan import Change, Target, file_on, plan_changes
 from meshd.cli.remote.rollout import Rollout
 from meshd.cli.setup.config import first_k3s
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.config.template import render_config, write_new_config
 from meshd.errors import MeshdError, UsageError, error_text
 from meshd.host.files import write_atomic

@@ -11,7 +11,7 @@ from pathlib import Path
 from meshd.cli.remote.hosts import Host
 from meshd.cli.remote.packages import Package, version_key
 from meshd.config.parse.encoding import decode_text
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.errors import ConfigError, MeshdError
 
 VERSION_MIN = (0, 3)

@@ -167,7 +167,7 @@ def user_data(file: Path) -> None:
 
     Append your own keys, such as `users` or `packages`. The output contains the token.
     """
-    from meshd.config.sources.shared_file import SharedFile
+    from meshd.config.shared_file import SharedFile
     from meshd.config.template import render_user_data
 
     click.echo(render_user_data(SharedFile.read(file).text), nl=False)

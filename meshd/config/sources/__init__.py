@@ -1,5 +1,4 @@
 """Read the configuration from files, kairos-agent, the kernel command line and the environment.
 
-Entry point: `files.read_sources`. May import the sibling packages `parse`, `schema`, `validate`;
-`shared_file` also imports `load`.
+Entry point: `files.read_sources`. May import the sibling packages `parse`, `schema`, `validate`.
 """

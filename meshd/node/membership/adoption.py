@@ -13,10 +13,10 @@ from dataclasses import replace
 from random import Random
 
 from ledger import Instant, NodeId, Signer
+from meshd.domain.names import name_suffix
 from meshd.domain.text import join_names
 from meshd.node.desired_state import DecidedState
 from meshd.node.directory import Directory
-from meshd.node.membership.names import name_suffix
 from meshd.node.membership.repair import outlook_now
 from roles import Bounds, Candidate, Finding, Genesis, GenesisState, K3sReading, KeepVotes
 

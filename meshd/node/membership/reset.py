@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from ledger import NodeId, Signer
 from meshd.domain.events import Note
+from meshd.domain.names import without_suffix
 from meshd.domain.reset import Reset
 from meshd.domain.text import join_names
 from meshd.domain.times import format_utc
@@ -26,7 +27,6 @@ from meshd.node.desired_state import (
     is_resetting,
 )
 from meshd.node.directory import Directory
-from meshd.node.membership.names import without_suffix
 from roles import ClusterPlan, Finding, GenesisState, Seat
 from roles.membership.seats import (
     Records,

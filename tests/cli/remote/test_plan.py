@@ -15,7 +15,7 @@ from meshd.cli.remote.connection import Result
 from meshd.cli.remote.hosts import Host
 from meshd.cli.remote.packages import Package, find_packages
 from meshd.cli.remote.plan import Target, plan_changes
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.config.template import render_config
 from meshd.errors import MeshdError
 

@@ -21,9 +21,9 @@ from meshd.cli.machine.adoption.following import follow_takeover, print_remainin
 from meshd.cli.options import confirm_conversion, duration, state_dir_option, yes_option
 from meshd.cli.output import cell, run_dir_option
 from meshd.config.install import refuse_other_network
+from meshd.config.shared_file import SharedFile
 from meshd.config.sources import files as sources
 from meshd.config.sources.kairos_agent import STORED_CONFIG
-from meshd.config.sources.shared_file import SharedFile
 from meshd.health.machine import host_answers
 from meshd.host.files import make_directory, write_atomic
 from meshd.host.machine import read_address_problem

@@ -16,7 +16,7 @@ import msgspec
 import trio
 import yaml
 
-from meshd.config.sources.shared_file import SharedFile
+from meshd.config.shared_file import SharedFile
 from meshd.config.template import render_config
 from meshd.domain.events import Persist
 from meshd.domain.k3s_versions import is_release

@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from meshd.cli.machine.adoption import first_server
+from meshd.domain.names import without_suffix
 from meshd.errors import MeshdError
 from meshd.k3s.apply.adoption import flags, kairos, local, risks, survey
 from meshd.k3s.apply.adoption.flags import MASKED, RunningNode
 from meshd.k3s.apply.adoption.units import K3sUnit
 from meshd.k3s.datadir import credentials
 from meshd.k3s.datadir.paths import K3sPaths
-from meshd.node.membership.names import without_suffix
 from roles.membership.repair_state import Member
 
 UNIT = K3sUnit(
