@@ -58,6 +58,7 @@ def test_a_cluster_is_adopted_by_hand_repaired_and_released(package: Path) -> No
         refused(site, "meshd adopt --via n5 --new meshd.yaml", "MESH-5044")
         refused(site, "meshd adopt --via n2 --config other.yaml", "MESH-5044")
         refused(site, "meshd adopt --via n1 --new meshd.yaml --vip 10.88.0.50", "MESH-5044")
+        refused(site, "meshd adopt --via n1 --dry-run --state-dir /run/volatile", "MESH-5045")
         third.cut_power()
         refused(site, "meshd adopt --via n1 --new meshd.yaml", "MESH-5046")
         third.boot()

@@ -32,6 +32,12 @@ p2p:
 OLD_DAEMONS = "pgrep 'edgevpn|agent-provider'"
 
 
+class StockKairos(StockMachine):
+    """A machine whose disk also has meshd's state directory on Kairos."""
+
+    disks = (*StockMachine.disks, "/usr/local/.meshd")
+
+
 def form_with_kairos(site: Site) -> str:
     """Install what a Kairos image has, let it form the cluster, and return its token."""
     token = site.laptop.check_output(f"{beside_k3s('edgevpn')} -g -b")
@@ -53,7 +59,7 @@ def form_with_kairos(site: Site) -> str:
 
 
 def test_a_kairos_cluster_is_adopted_rebooted_and_released(package: Path) -> None:
-    with site_of(4, package, StockMachine) as site:
+    with site_of(4, package, StockKairos) as site:
         token = form_with_kairos(site)
         first, _, third, worker = hosts = sorted(site.hosts, key=services_of_k3s)
         wait_for_nodes(first, 4)

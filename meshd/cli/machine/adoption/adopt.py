@@ -27,7 +27,8 @@ from meshd.config.sources.kairos_agent import STORED_CONFIG
 from meshd.health.machine import host_answers
 from meshd.host.files import make_directory, write_atomic
 from meshd.host.machine import read_address_problem
-from meshd.host.state_dir import locked_state_dir
+from meshd.host.mounts import read_mounts
+from meshd.host.state_dir import locked_state_dir, volatile_reason
 from meshd.k3s.apply.adoption import kairos, local, risks, survey, switch, units
 from meshd.k3s.apply.adoption.flags import RunningNode
 from meshd.k3s.apply.adoption.survey import Refusal, Survey
@@ -122,6 +123,9 @@ def _inspect(paths: K3sPaths, state_dir: Path, run_dir: Path, *, waits: bool) ->
     """Read and check this machine. With `waits`, outlast the restart of another server."""
     if not init_system.has_systemd():
         raise Refusal("MESH-5045", "only a k3s that runs under systemd can be adopted")
+    if why := volatile_reason(state_dir, read_mounts()):
+        what = f"{state_dir} does not survive a power cut ({why})"
+        raise Refusal("MESH-5045", what, fix="mount a real disk there")
     found, environment = units.read_units(), {"PATH": SEARCH_PATH} | init_system.environment()
     unit = local.running_unit(found, paths, find_binary(paths, environment))
 
@@ -182,6 +186,8 @@ class _Machine:
         fix = "use the file that --new wrote on a server of this cluster"
         if not file.token.network.cluster:
             raise Refusal("MESH-5044", f"{file.path} would start a new cluster", fix=fix)
+        if self.node.is_server and file.settings.network.capability != "vote":
+            raise Refusal("MESH-5044", f"the token in {file.path} admits no server", fix=fix)
         if self.cluster is not None and self.cluster.claim is None:
             raise Refusal("MESH-5044", "no server of this cluster has begun an adoption", fix=fix)
         self._print_plan(self._plan(file))
