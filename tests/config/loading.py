@@ -5,11 +5,11 @@ from collections.abc import Mapping
 from pathlib import Path
 
 import pytest
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from meshd.config import Settings, encode_token, load_settings, new_token
 from meshd.config.load import Configuration, read_configuration
 from meshd.errors import ConfigError
+from tests.config.edgevpn_tokens import edgevpn_token
 
 TOKEN = encode_token(
     new_token(

@@ -3,10 +3,10 @@
 import json
 
 import pytest
-from tests.config.schema.edgevpn_tokens import KEY, TEXT, edgevpn_token
 
 from meshd.config import parse_token
 from meshd.errors import ConfigError
+from tests.config.edgevpn_tokens import KEY, TEXT, edgevpn_token
 
 
 def test_an_edgevpn_token_makes_a_network_that_knows_no_bounds() -> None:

@@ -6,12 +6,12 @@ from pathlib import Path
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from meshd.config import KubeVip, Token, encode_token, load_settings, parse_token
 from meshd.config.load import load_join_token, read_configuration
 from meshd.errors import ConfigError
 from roles import Bounds
+from tests.config.edgevpn_tokens import edgevpn_token
 from tests.config.loading import ENV, TOKEN, Load, codes, refusal
 
 # From kairos.io, "P2P support": the example with KubeVIP and HA, with its misplaced key corrected.

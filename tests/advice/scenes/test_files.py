@@ -16,7 +16,7 @@ import yaml
 from tests.advice.reader import advice_in, alternatives, path_of
 from tests.advice.registry import follows
 from tests.cli.conftest import Meshd
-from tests.config.schema.edgevpn_tokens import edgevpn_token
+from tests.config.edgevpn_tokens import edgevpn_token
 
 GONE = object()
 

@@ -17,7 +17,7 @@ from meshd.config import encode_token, new_token
 from tests.advice.fixes import commands_in, fix_in
 from tests.advice.registry import follows
 from tests.cli.conftest import Meshd
-from tests.config.schema.edgevpn_tokens import KEY, TEXT, edgevpn_token
+from tests.config.edgevpn_tokens import KEY, TEXT, edgevpn_token
 
 
 @pytest.fixture(autouse=True)

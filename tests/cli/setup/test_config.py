@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from meshd.cli import main
 from meshd.config import encode_token, new_token, parse_token
 from meshd.config.schema.json_schema import MODELINE
+from tests.config.edgevpn_tokens import edgevpn_token
 
 TOKEN = encode_token(
     new_token(

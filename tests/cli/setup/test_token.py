@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 from syrupy.assertion import SnapshotAssertion
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from meshd.config import parse_token
 from tests.cli.conftest import Meshd
 from tests.cli.fake_daemon import FakeDaemon
+from tests.config.edgevpn_tokens import edgevpn_token
 
 
 def test_new_prints_the_token_alone_on_stdout(meshd: Meshd) -> None:

@@ -71,7 +71,9 @@ def test_the_command_opens_all_ports_that_the_machines_need() -> None:
     item = unreachable_finding([THERE], "10.0.0.11", rules, "ufw")
     assert "ufw allow proto tcp from 10.0.0.0/24 to any port 2379,2380,6443,7946,10250" in item.fix
     prohibited = NetworkPath(host="10.0.0.13", ports={7946: "prohibited"})
-    assert "requirements.md" in unreachable_finding([prohibited], "10.0.0.11", {}, "").fix
+    assert (
+        "`meshd manual requirements`" in unreachable_finding([prohibited], "10.0.0.11", {}, "").fix
+    )
     assert "p2p.meshd.seeds" in no_peers_finding([], has_seeds=False).fix
 
 

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 
 import pytest
 import yaml
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from simulations.lab.lifecycle import Lab
 from simulations.lab.net import bridges
+from tests.config.edgevpn_tokens import edgevpn_token
 from tests.lab.conftest import LabHarness
 from tests.lab.machine.test_host_problems import health_codes, status_of
 

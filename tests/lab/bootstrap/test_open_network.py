@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 import yaml
-from tests.config.schema.edgevpn_tokens import edgevpn_token
 
 from simulations.lab.lifecycle import Lab
 from simulations.lab.observe import overview
+from tests.config.edgevpn_tokens import edgevpn_token
 from tests.lab.conftest import LabHarness
 
 pytestmark = [pytest.mark.lab, pytest.mark.lab_long]
