@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -76,7 +77,8 @@ def test_token_files_may_end_in_a_newline(tmp_path: Path) -> None:
     file = tmp_path / "token"
     file.write_text("secret\n")
     given = _parsed(tmp_path, "server", "--token", "secret")
-    assert _parsed(tmp_path, "server", "--token-file", str(file)) == given
+    read = _parsed(tmp_path, "server", "--token-file", str(file))
+    assert replace(read, annotations=given.annotations) == given  # Those repeat the command line.
 
 
 def test_a_missing_token_file_is_fatal(tmp_path: Path) -> None:

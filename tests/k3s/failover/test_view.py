@@ -23,7 +23,7 @@ def node_that_knows(**third):
         directory[node].k3s = K3sRecord(state="ready", seat="worker", cluster_id="c")
     directory[IDS[2]].connected = True
     plan = SimpleNamespace(cluster_id="c", seats=[SimpleNamespace(node=IDS[1])])
-    standing = SimpleNamespace(plan=plan, formed=True)
+    standing = SimpleNamespace(plan=plan, formed=True, is_adopted=False)
     facts = directory[IDS[1]].facts
     return SimpleNamespace(
         me=IDS[1], directory=directory, standing=standing, seat="server", facts=facts
