@@ -83,7 +83,7 @@ def test_a_cluster_is_adopted_by_hand_repaired_and_released(package: Path) -> No
         site.type("meshd deploy --adopt n1 n2 n3 n4 n5")
         assert [*map(services_of_k3s, site.hosts)] == [["meshd-k3s"]] * 5
         assert not config.exists()
-        assert "MESH-7135" in site.type("meshd backup b.zip --via n4", 1)
+        assert "MESH-7135" in site.type("meshd backup b.zip --via n4", 4)
         site.laptop.wait_for("meshd backup /root/b.zip --via n1")
         site.type("meshd node remove m4 --via n2; meshd status --via n2")
         first.cut_power()
