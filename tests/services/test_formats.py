@@ -13,6 +13,10 @@ import pytest
 
 PACKAGING = Path(__file__).parents[2] / "packaging"
 TOOLS = ("mksquashfs", "rpmbuild", "sfdisk", "veritysetup", "xz", "zstd")
+GENERATED = (
+    *("bash-completion/completions/meshd", "fish/vendor_completions.d/meshd.fish"),
+    *("man/man1/meshd.1.gz", "zsh/site-functions/_meshd"),
+)
 
 
 pytestmark = pytest.mark.skipif(
@@ -37,6 +41,9 @@ def test_the_same_tree_gives_the_same_bytes(
         (root / "usr/bin/meshd").symlink_to("../lib/meshd/bin/meshd")
         shutil.copytree(PACKAGING / "systemd", root / "usr/lib/systemd/system")
         shutil.copytree(PACKAGING / "sysusers.d", root / "usr/lib/sysusers.d")
+        for file in (root / "usr/share" / name for name in GENERATED):
+            file.parent.mkdir(parents=True)
+            file.touch()
         os.utime(launcher, (changed_at, changed_at))
         work = tmp_path / place / "work"
         build = formats.Build(version="1.2.3", arch="arm64", root=root, work=work, timestamp=10**9)
