@@ -95,7 +95,7 @@ def test_a_cluster_is_adopted_by_hand_repaired_and_released(package: Path) -> No
         for name in ("n4", "n1", "n5", "n3", "n2"):
             site.type(f"meshd release --via {name}")
         reboot(*site.hosts)
-        wait_for_nodes(new, 5)
+        new.wait_for("test $(k3s kubectl get nodes | grep -cw Ready) = 5")
         names = ("k3s-agent", "k3s", "k3s", "k3s-node", "k3s")
         assert [*map(services_of_k3s, site.hosts)] == [[name] for name in names]
         site.type("rm meshd.yaml; meshd deploy --adopt n1 n2 n3 n4 n5")
