@@ -17,7 +17,7 @@ from meshd.domain.names import name_suffix
 from meshd.domain.text import join_names
 from meshd.node.desired_state import DecidedState
 from meshd.node.directory import Directory
-from meshd.node.membership.repair import outlook_now
+from meshd.node.membership.repair import managed_names, outlook_now
 from roles import Bounds, Candidate, Finding, Genesis, GenesisState, K3sReading, KeepVotes
 
 BOUNDS = Bounds.bounded(control_plane=1, nodes_max=1)
@@ -57,7 +57,7 @@ def adoption_findings(directory: Directory, standing: DecidedState) -> Iterator[
     """Yield a warning that names the machines whose k3s still runs under its own service."""
     servers = [seat.node for seat in standing.plan.seats] if standing.plan else []
     outlook = outlook_now(directory, servers)
-    done = {one.facts.node_name for one in directory if one.facts and not one.stands_by}
+    done = set(managed_names(directory).values())
     # The controller's list is some seconds old.
     if left := [o for o in outlook.unadopted if o not in done] if outlook else standing.unadopted:
         text = f"meshd has yet to adopt {join_names(left)}"
@@ -69,6 +69,6 @@ def name_owners(directory: Directory, standing: DecidedState) -> set[NodeId]:
 
     An adopted name has no suffix to prove it, so it counts while only one machine claims it.
     """
-    names = {one.node: one.facts.node_name for one in directory if one.facts and not one.stands_by}
+    names = managed_names(directory)
     claims = Counter(names.values() if standing.is_adopted else ())
     return {n for n, name in names.items() if name.endswith(name_suffix(n)) or claims[name] == 1}

@@ -419,9 +419,14 @@ def _adoption_view(
     )
 
 
+def managed_names(directory: Directory) -> dict[NodeId, str]:
+    """Return the Node name of each machine on which meshd runs k3s."""
+    return {one.node: one.facts.node_name for one in directory if one.facts and not one.stands_by}
+
+
 def _unadopted_nodes(directory: Directory, observation: ClusterObservation) -> tuple[str, ...]:
     """Return the etcd members and Ready Nodes on which meshd does not run k3s."""
-    own = {one.facts.node_name for one in directory if one.facts and not one.stands_by}
+    own = set(managed_names(directory).values())
     names = observation.ready | ({one.name for one in observation.members} & observation.nodes)
     return tuple(sorted(names - own))[:REMOVED_MAX]
 
